@@ -43,6 +43,8 @@ const DUTIES_MAX: Span = Span::from_millis(30_000);
 const REST: Span = Span::from_millis(2_000);
 /// How long whoever has input to read hears nothing of the end of its connection.
 const LOOK: Span = Span::from_micros(100);
+/// From one look at shared memory to the next. If that took no time, two who are awake could speak for ever at one moment.
+const GLANCE: Span = Span(100);
 
 /// Where a run stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -390,7 +392,8 @@ impl World {
         };
         let received = self.network.receive(connection, side);
         for (connection, side) in self.network.take_woken() {
-            self.queue.push(self.now, Event::Deliver(connection, side));
+            let look = Event::Deliver(connection, side);
+            self.queue.push(self.now + GLANCE, look);
         }
         let Some((frame, bytes)) = received else {
             return self.leader_writable(connection);
