@@ -4,7 +4,8 @@
 //!
 //! An arena is given out in *units* of 64 KiB. A unit has blocks of one size, or a large block takes several units; a
 //! table says which. So blocks need no heads of their own, those of one size lie side by side, and large ones begin with a
-//! page. What is freed goes to a list of the worker that frees it.
+//! page. What is freed goes to a list of the worker that frees it. Units are counted by the team, which takes a message; so
+//! a worker that needs many takes several at once.
 //!
 //! Before there are workers, which is in constructors, a little memory among the program's variables is used.
 
@@ -26,6 +27,8 @@ pub(crate) const SHARED: usize = 1;
 
 /// The largest block that shares its unit.
 const SMALL_BYTES_MAX: usize = UNIT_BYTES / 2;
+/// A worker takes as many units in advance as a quarter of those that it has had, and no more than these.
+const UNITS_AHEAD_MAX: usize = 64;
 const GRAIN_BYTES: usize = 16;
 /// Sizes: four to each doubling, up to 2⁴⁰ bytes.
 const CLASSES: usize = 4 * 40;
@@ -42,6 +45,19 @@ pub(crate) struct Lists {
     /// What is left of the unit that was begun for each size.
     next: [u64; CLASSES],
     end: [u64; CLASSES],
+    units: Units,
+}
+
+/// Units that a worker has taken, by their numbers in the arena.
+#[derive(Clone, Copy)]
+#[repr(C)]
+struct Units {
+    /// From this one on they are not used yet,
+    next: usize,
+    /// up to this one.
+    end: usize,
+    /// How many it has used.
+    used: usize,
 }
 
 unsafe extern "C" {
@@ -88,12 +104,34 @@ fn range_of(arena: usize) -> Option<Range<usize>> {
 }
 
 /// Takes units that nobody ever had, all zeros.
-fn take_units(arena: usize, range: &Range<usize>, count: usize) -> Option<usize> {
-    let counter = counters::UNITS + arena as u32;
-    let before = with_worker(|worker| or_end(worker.fetch_add(counter, count as u64)));
-    let begin = (before as usize)
-        .checked_mul(UNIT_BYTES)?
-        .checked_add(range.start)?;
+fn take_units(
+    arena: usize,
+    lists: *mut Lists,
+    range: &Range<usize>,
+    count: usize,
+) -> Option<usize> {
+    let take = |count: usize| {
+        let counter = counters::UNITS + arena as u32;
+        with_worker(|worker| or_end(worker.fetch_add(counter, count as u64))) as usize
+    };
+    let place = at!(lists, Lists, units);
+    // SAFETY: the lists are the worker's own, in memory of the program.
+    let mut units = unsafe { memory::get(place) };
+    let ahead = (units.used / 4).min(UNITS_AHEAD_MAX);
+    if units.end - units.next < count && count < ahead {
+        units.next = take(ahead);
+        units.end = units.next + ahead;
+    }
+    let first = if units.end - units.next < count {
+        take(count)
+    } else {
+        units.next += count;
+        units.next - count
+    };
+    units.used += count;
+    // SAFETY: as above.
+    unsafe { memory::set(place, units) };
+    let begin = first.checked_mul(UNIT_BYTES)?.checked_add(range.start)?;
     let end = begin.checked_add(count.checked_mul(UNIT_BYTES)?)?;
     (end <= range.end).then_some(begin)
 }
@@ -123,7 +161,7 @@ fn allocate(arena: usize, bytes: usize) -> (*mut c_void, bool) {
     }
     if size > SMALL_BYTES_MAX {
         let units = size.div_ceil(UNIT_BYTES);
-        let Some(begin) = take_units(arena, &range, units) else {
+        let Some(begin) = take_units(arena, lists, &range, units) else {
             return (ptr::null_mut(), false);
         };
         // SAFETY: the table has a word for each unit.
@@ -135,7 +173,7 @@ fn allocate(arena: usize, bytes: usize) -> (*mut c_void, bool) {
     // SAFETY: as above.
     let limit = unsafe { memory::get(end) };
     if at == 0 || at + size as u64 > limit {
-        let Some(begin) = take_units(arena, &range, 1) else {
+        let Some(begin) = take_units(arena, lists, &range, 1) else {
             return (ptr::null_mut(), false);
         };
         // SAFETY: the table has a word for each unit.
@@ -213,11 +251,12 @@ fn aligned(bytes: usize, align: usize) -> usize {
 /// Memory that is shared by its nature. What is not small begins with a page, so that workers that store to different
 /// things are less often in each other's way.
 pub(crate) fn share(bytes: usize) -> *mut c_void {
-    let align = match bytes {
-        0..2048 => GRAIN_BYTES,
-        _ => 4096,
+    // The size that holds whole pages is whole pages, too.
+    let size = match bytes {
+        0..2048 => Some(bytes),
+        _ => bytes.checked_next_multiple_of(4096),
     };
-    let (block, was_used) = allocate(SHARED, aligned(bytes, align));
+    let (block, was_used) = allocate(SHARED, size.unwrap_or(usize::MAX));
     clear(block, bytes, was_used)
 }
 

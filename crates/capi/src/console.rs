@@ -16,7 +16,7 @@ use rustix::fs::{MemfdFlags, OFlags, fcntl_setfl, ftruncate, memfd_create};
 use rustix::stdio::{dup2_stderr, dup2_stdout};
 
 use crate::ending;
-use crate::life::or_end;
+use crate::life::{self, or_end};
 use crate::memory::{self, Seat, at, counters};
 
 /// What was printed and is no entry yet, and the way to whoever has started this process.
@@ -67,10 +67,13 @@ pub(crate) fn tell_host(text: &str) {
 }
 
 /// As [`publish`], if the C library has something: what costs a few nanoseconds if it has not.
-pub(crate) fn publish_what_is_held(worker: &mut Worker<'_>, seat: *mut Seat) {
+#[inline]
+pub(crate) fn publish_what_is_held() {
     // SAFETY: only looks at what the C library keeps.
-    if unsafe { plurix_files_hold() } != 0 {
-        publish(worker, seat);
+    if unsafe { plurix_files_hold() } != 0
+        && let Some(seat) = life::seat()
+    {
+        life::with_worker(|worker| publish(worker, seat));
     }
 }
 

@@ -131,6 +131,7 @@ pub(crate) fn lack_one() {
 }
 
 /// Has the program begin anew if it lacks workers.
+#[inline]
 pub(crate) fn see_to_workers() {
     // SAFETY: only a number is read.
     let lacking = unsafe { LIFE.with(|life| life.lacking) };
@@ -193,7 +194,7 @@ impl TeamProgram for Guest {
                 let place = self.begin(index, phase);
                 // SAFETY: the phase was lent the worker, and the program does not run yet.
                 let worker = unsafe { &mut *worker };
-                locks::restore(worker, memory::seat(self.layout, index))?;
+                locks::begin(worker, self.layout)?;
                 worker.barrier()?;
                 place
             }
@@ -430,10 +431,8 @@ pub(crate) fn create(function: usize, argument: usize) -> bool {
     let marker = 0_u64;
     // SAFETY: this thread runs the program, and what is below belongs to this function alone.
     unsafe { image::save_stack(layout, index(), (&raw const marker).expose_provenance()) };
+    console::publish_what_is_held();
     with_worker(|worker| {
-        if let Some(seat) = seat() {
-            console::publish_what_is_held(worker, seat);
-        }
         or_end(worker.acquire(Control::LOCK));
         let is_free = |seat: &usize| {
             // SAFETY: the program's memory is mapped.

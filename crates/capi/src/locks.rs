@@ -6,15 +6,16 @@
 #![allow(unsafe_code)]
 
 use std::ffi::c_void;
+use std::ops::Range;
 use std::sync::Once;
 
 use plurix::team::{LockWord, Worker};
+use plurix_programs::Layout;
 
 use crate::console;
 use crate::life::{self, or_end, with_worker};
 use crate::memory::{self, HELD_MAX, Seat, at, name};
 use crate::own::Own;
-use crate::parmacs::publish;
 
 /// A lock, by the address of what the program has declared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,6 +26,8 @@ const IS_BESIDE: u64 = 1 << 63;
 
 /// The locks that this worker has.
 static HELD: Own<Vec<Lock>> = Own::new(Vec::new());
+/// The addresses at which all workers have the same memory; none if each has its own.
+static COMMON: Own<Range<usize>> = Own::new(0..0);
 
 impl Lock {
     /// The program's own.
@@ -41,15 +44,24 @@ impl Lock {
         (self.0 & !IS_BESIDE) as usize
     }
 
-    /// Where it is, if all workers find the same there.
-    fn word(self) -> Option<&'static LockWord> {
-        let is_word = self.0 & IS_BESIDE == 0
-            && self.address().is_multiple_of(align_of::<LockWord>())
-            && memory::is_shared(self.address());
-        let word: *const LockWord = std::ptr::with_exposed_provenance(self.address());
+    /// Its word, if that lies within these addresses of the program's memory.
+    #[inline]
+    fn word_in(self, addresses: Range<usize>) -> Option<&'static LockWord> {
+        // One that is beside its words is in no such range.
+        let address = self.0 as usize;
+        let is_word =
+            addresses.contains(&address) && address.is_multiple_of(align_of::<LockWord>());
+        let word: *const LockWord = std::ptr::with_exposed_provenance(address);
         // SAFETY: the program's memory is mapped for the life of the process, and what it has declared as a lock is
         // reached by atomic accesses alone.
         is_word.then(|| unsafe { &*word })
+    }
+
+    /// Its word, if all workers have the same one.
+    #[inline]
+    fn word(self) -> Option<&'static LockWord> {
+        // SAFETY: only numbers are read.
+        self.word_in(unsafe { COMMON.with(|common| common.clone()) })
     }
 
     fn take(self, worker: &mut Worker<'_>) -> plurix::Result<()> {
@@ -59,36 +71,37 @@ impl Lock {
         }
     }
 
-    fn give_back(self, worker: &mut Worker<'_>) {
-        match self.word() {
-            Some(word) if worker.has_common_memory() => word.give_back(),
-            _ => worker.release(name(self.address())),
-        }
-    }
-
     /// As [`take`](Self::take), for a worker that had it at the recovery line; nobody else runs yet. There may have been
     /// common memory then, and not now, or the other way round.
-    fn take_again(self, worker: &mut Worker<'_>) -> plurix::Result<()> {
-        let is_common = worker.has_common_memory();
-        match self.word() {
-            Some(word) => word.restore(is_common),
-            None => return self.take(worker),
+    fn take_again(self, worker: &mut Worker<'_>, layout: Layout) -> plurix::Result<()> {
+        if let Some(word) = self.word_in(layout.whole()) {
+            word.restore(worker.has_common_memory());
         }
-        match is_common {
-            true => Ok(()),
-            false => worker.acquire(name(self.address())),
+        match self.word() {
+            Some(_) => Ok(()),
+            None => worker.acquire(name(self.address())),
         }
     }
 }
 
 /// Takes a lock, as soon as nobody has it.
+#[inline]
 pub(crate) fn take(lock: Lock) {
-    with_worker(|worker| or_end(lock.take(worker)));
+    if !lock.word().is_some_and(LockWord::try_take) {
+        wait_for(lock);
+    }
     // SAFETY: nothing else looks at it meanwhile.
     unsafe { HELD.with(|held| held.push(lock)) };
 }
 
+/// Apart from [`take`], which is then a few instructions: others wait for each one that a lock is held for.
+#[inline(never)]
+fn wait_for(lock: Lock) {
+    with_worker(|worker| or_end(lock.take(worker)));
+}
+
 /// Gives a lock back, if this worker has it.
+#[inline]
 pub(crate) fn give_back(lock: Lock) {
     // SAFETY: nothing else looks at it meanwhile.
     let is_held = unsafe {
@@ -97,18 +110,25 @@ pub(crate) fn give_back(lock: Lock) {
             at.map(|at| held.swap_remove(at)).is_some()
         })
     };
-    if is_held {
-        publish();
-        with_worker(|worker| lock.give_back(worker));
-    } else {
-        static TOLD: Once = Once::new();
-        TOLD.call_once(|| {
-            console::tell_host(&format!(
-                "worker {} gives back a lock that it does not have: if another one has it, it stays locked\n",
-                life::index()
-            ));
-        });
+    if !is_held {
+        return tell_not_held();
     }
+    console::publish_what_is_held();
+    match lock.word() {
+        Some(word) => word.give_back(),
+        None => with_worker(|worker| worker.release(name(lock.address()))),
+    }
+}
+
+#[cold]
+fn tell_not_held() {
+    static TOLD: Once = Once::new();
+    TOLD.call_once(|| {
+        console::tell_host(&format!(
+            "worker {} gives back a lock that it does not have: if another one has it, it stays locked\n",
+            life::index()
+        ));
+    });
 }
 
 /// Whether this worker has any.
@@ -141,14 +161,19 @@ pub(crate) fn save(seat: *mut Seat) {
     unsafe { memory::set(at!(seat, Seat, held_count), count as u64) };
 }
 
-/// Takes the locks again that this worker had; nobody else runs yet.
-pub(crate) fn restore(worker: &mut Worker<'_>, seat: *mut Seat) -> plurix::Result<()> {
+/// Finds out what locks are in this process, and takes those again that this worker had; nobody else runs yet.
+pub(crate) fn begin(worker: &mut Worker<'_>, layout: Layout) -> plurix::Result<()> {
+    if worker.has_common_memory() {
+        // SAFETY: nothing else looks at it meanwhile.
+        unsafe { COMMON.with(|common| *common = layout.whole()) };
+    }
+    let seat = memory::seat(layout, worker.index());
     // SAFETY: the seat is the worker's own.
     let count = unsafe { memory::get(at!(seat, Seat, held_count)) } as usize;
     for index in 0..count.min(HELD_MAX) {
         // SAFETY: as above.
         let lock = Lock(unsafe { memory::get(at!(seat, Seat, held[index])) });
-        lock.take_again(worker)?;
+        lock.take_again(worker, layout)?;
         // SAFETY: nothing else looks at it meanwhile.
         unsafe { HELD.with(|held| held.push(lock)) };
     }

@@ -152,11 +152,6 @@ fn allocated() -> Option<Range<usize>> {
     layout().map(|layout| layout.allocated().start..layout.shared().end)
 }
 
-/// Whether the program has a variable at this address, or has allocated it: then all workers find the same there.
-pub(crate) fn is_shared(address: usize) -> bool {
-    (GLOBALS..MEMORY).contains(&address) || allocated().is_some_and(|it| it.contains(&address))
-}
-
 /// The name that flags, locks and counters of this address have. Different things have different names: variables and
 /// allocated memory have one for each eight bytes.
 pub(crate) fn name(address: usize) -> u32 {

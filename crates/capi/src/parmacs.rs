@@ -37,12 +37,6 @@ fn fresh() -> u64 {
     with_worker(|worker| or_end(worker.fetch_add(counters::CONDITIONS, 1)) + 1) << 32
 }
 
-pub(crate) fn publish() {
-    if let Some(seat) = life::seat() {
-        with_worker(|worker| console::publish_what_is_held(worker, seat));
-    }
-}
-
 fn raise(words: Word, value: u64) {
     with_worker(|worker| or_end(worker.raise(name(words.addr()), value)));
 }
@@ -83,7 +77,7 @@ extern "C" fn plurix_barrier(barrier: Word, count: u64) {
 
 /// Waits at a barrier to which not all workers come, while others may do something else.
 fn wait_for_some(barrier: Word, count: u64) {
-    publish();
+    console::publish_what_is_held();
     locks::take(Lock::beside(barrier));
     let arrived = get(barrier, ARRIVED) + 1;
     let opened = get(barrier, OPENED) + 1;
@@ -173,7 +167,7 @@ fn wake(condition: Word, up_to: fn(u64, u64) -> u64) {
     if locks::has_one() && get(condition, 0) == get(condition, 1) {
         return;
     }
-    publish();
+    console::publish_what_is_held();
     locks::take(Lock::beside(condition));
     let (waiting, woken) = (get(condition, 0), get(condition, 1));
     let now = up_to(waiting, woken);

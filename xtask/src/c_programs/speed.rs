@@ -1,6 +1,8 @@
 //! How fast C programs are on two stations, against the same source as two threads of one process. Both run in turn, so that
 //! what else the machine does hurts both alike; the table has the medians, and the ratio of each pair.
 
+use std::fmt;
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
@@ -55,12 +57,14 @@ const CASES: [Case; 14] = [
     case("radix", "2 33554432", WEAK_AND_TSO, 0.5),
 ];
 
-/// So much longer may a program take with a recovery line at each barrier,
+/// So much longer may a program take with a recovery line at each barrier.
 const CUTS_MAX: f64 = 1.05;
-/// and so many milliseconds longer if a worker is killed, beside the work since the last line.
+/// Arguments of `cuts` for rounds of some 25, 100 and 250 ms. 100 MB are shared, and 1 % of the pages change in each.
+const ROUNDS: [&str; 3] = ["2 25600 120 15", "2 25600 45 70", "2 25600 21 200"];
+/// Each barrier is a recovery line.
+const EACH_BARRIER: &str = "--every=10ms";
+/// From the death of a worker until all compute again.
 const DEATH_MS_MAX: f64 = 100.0;
-/// How often lines are taken then.
-const LINES_MS: f64 = 100.0;
 
 /// Prints the table, from so many rounds.
 pub(super) fn measure(bench: &Bench, options: &Options) -> Result<()> {
@@ -77,11 +81,11 @@ pub(super) fn measure(bench: &Bench, options: &Options) -> Result<()> {
             let pairs = alternate(rounds, || {
                 let threads = by_threads(bench, case)?;
                 let how = ["--checkpoint=none"];
-                Ok((threads, by_stations(bench, case, model, &how)?))
+                Ok((threads, by_stations(bench, case, model, &how, &[])?))
             })?;
             let speed = Spread::of(pairs.iter().map(|(threads, stations)| threads / stations));
             println!(
-                "| `{}`{} | `{}` | {model} | {:.2} s | {:.2} s | {:.2} ({:.2}–{:.2}) | ≥ {} | {} |",
+                "| `{}`{} | `{}` | {model} | {:.2} s | {:.2} s | {speed:.2} | ≥ {} | {} |",
                 case.program,
                 if case.stations == 1 {
                     ", one worker"
@@ -91,9 +95,6 @@ pub(super) fn measure(bench: &Bench, options: &Options) -> Result<()> {
                 case.arguments,
                 Spread::of(pairs.iter().map(|pair| pair.0)).median,
                 Spread::of(pairs.iter().map(|pair| pair.1)).median,
-                speed.median,
-                speed.least,
-                speed.most,
                 case.target,
                 met(speed.median >= case.target)
             );
@@ -117,43 +118,44 @@ fn models<'c>(case: &Case, options: &Options) -> &'c [&'static str] {
 
 /// What recovery lines cost, and a death.
 fn lines(bench: &Bench, options: &Options) -> Result<()> {
-    let rounds = options.rounds;
-    let cuts = case("cuts", "2 25600 40", WEAK_AND_TSO, 0.0);
-    for model in models(&cuts, options) {
-        let run = |how: &[&str]| by_stations(bench, &cuts, model, how);
-        let pairs = alternate(rounds, || {
-            Ok((run(&["--checkpoint=none"])?, run(&["--every=10ms"])?))
+    let cuts = |arguments| case("cuts", arguments, WEAK_AND_TSO, 0.0);
+    println!("| model | a round | with a line at each barrier | a line costs | target | met |");
+    println!("|---|---|---|---|---|---|");
+    for model in models(&cuts(ROUNDS[0]), options) {
+        for arguments in ROUNDS {
+            let run = |how| by_stations(bench, &cuts(arguments), model, &[how], &[]);
+            let pairs = alternate(options.rounds, || {
+                Ok((run("--checkpoint=none")?, run(EACH_BARRIER)?))
+            })?;
+            let round = Spread::of(pairs.iter().map(|(without, _)| 1e3 * without));
+            let longer = Spread::of(pairs.iter().map(|(without, with)| with / without));
+            let cost = Spread::of(pairs.iter().map(|(without, with)| 1e3 * (with - without)));
+            println!(
+                "| {model} | {:.0} ms | {longer:.3} times as long | {cost:.1} ms | ≤ {CUTS_MAX} | {} |",
+                round.median,
+                met(longer.median <= CUTS_MAX)
+            );
+        }
+    }
+    println!();
+    let note = bench.place.join("death");
+    for model in models(&cuts(ROUNDS[0]), options) {
+        let times = alternate(options.rounds, || {
+            // There is none the first time.
+            let _ = std::fs::remove_file(&note);
+            by_stations(bench, &cuts(ROUNDS[0]), model, &[EACH_BARRIER], &[&note])
         })?;
-        let longer = Spread::of(pairs.iter().map(|(without, with)| with / without));
+        let time = Spread::of(times.iter().map(|seconds| 1e3 * seconds));
         println!(
-            "- A line at each barrier, one in 0.1 s, 100 MB shared, 1 % changed, {model}: {:.3} ({:.3}–{:.3}) times as long, in place of {CUTS_MAX}: {}",
-            longer.median,
-            longer.least,
-            longer.most,
-            met(longer.median <= CUTS_MAX)
-        );
-        let every = format!("--every={LINES_MS}ms");
-        let pairs = alternate(rounds, || {
-            Ok((run(&[&every])?, run(&[&every, "--kill=1@4s"])?))
-        })?;
-        let excess = Spread::of(pairs.iter().map(|(without, with)| 1e3 * (with - without)));
-        println!(
-            "- A worker killed, lines each {LINES_MS} ms, {model}: {:.0} ({:.0}–{:.0}) ms longer, in place of {DEATH_MS_MAX} and the work since \
-             the line: {}",
-            excess.median,
-            excess.least,
-            excess.most,
-            met(excess.median <= DEATH_MS_MAX + LINES_MS)
+            "- A worker killed, {model}: all compute again after {time:.0} ms, target {DEATH_MS_MAX}: {}",
+            met(time.median <= DEATH_MS_MAX)
         );
     }
     Ok(())
 }
 
 /// The results of so many rounds; one before them, which warms up, does not count.
-fn alternate(
-    rounds: u32,
-    mut round: impl FnMut() -> Result<(f64, f64)>,
-) -> Result<Vec<(f64, f64)>> {
+fn alternate<T>(rounds: u32, mut round: impl FnMut() -> Result<T>) -> Result<Vec<T>> {
     round()?;
     (0..rounds.max(1)).map(|_| round()).collect()
 }
@@ -169,8 +171,14 @@ fn by_threads(bench: &Bench, case: &Case) -> Result<f64> {
     Ok(begun.elapsed().as_secs_f64())
 }
 
-/// Seconds from `main` to its end, or those that the program has printed.
-fn by_stations(bench: &Bench, case: &Case, model: &str, how: &[&str]) -> Result<f64> {
+/// Seconds from `main` to its end, or those that the program has printed. `files` are its last arguments.
+fn by_stations(
+    bench: &Bench,
+    case: &Case,
+    model: &str,
+    how: &[&str],
+    files: &[&Path],
+) -> Result<f64> {
     let run = Command::new(&bench.plurix)
         .args(["run", "--json", "--quiet", "--timeout=5min"])
         .arg(format!("--stations={}", case.stations))
@@ -178,6 +186,7 @@ fn by_stations(bench: &Bench, case: &Case, model: &str, how: &[&str]) -> Result<
         .args(how)
         .arg(bench.place.join(format!("{}.stations", case.program)))
         .args(case.arguments.split(' '))
+        .args(files)
         .stdin(Stdio::null())
         .output()?;
     let told = String::from_utf8_lossy(&run.stderr);
@@ -217,5 +226,17 @@ impl Spread {
             least: values[0],
             most: values[last],
         }
+    }
+}
+
+impl fmt::Display for Spread {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let digits = f.precision().unwrap_or(2);
+        let Self {
+            median,
+            least,
+            most,
+        } = self;
+        write!(f, "{median:.digits$} ({least:.digits$}–{most:.digits$})")
     }
 }

@@ -1,28 +1,58 @@
-/* All read half of a large piece of memory in each round, and store to one page of a hundred: what a recovery line at each
-   barrier costs. The first line has all pages, so the first rounds do not count. */
+/* What recovery lines and deaths cost: cuts WORKERS PAGES ROUNDS MILLIONS [NOTE].
+
+   In each round all store to one page of a hundred, read their part of a large piece of memory, and compute so many
+   millions of steps. The first line has all pages, so the first rounds do not count. With NOTE, the name of a file that
+   is not there, one worker dies once, and the program tells how long it took until all computed again. */
+#include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <unistd.h>
 
 MAIN_ENV
 
 #define PAGE 512
 
-struct global { BARDEC(bar) LOCKDEC(count) int next; long sums[64]; unsigned long begun, end; } *G;
+struct global { BARDEC(bar) LOCKDEC(count) int next; unsigned long sums[64], again[64], begun, end; } *G;
 long *memory;
-long P = 1, pages = 25600, rounds = 40, looks = 16;
-enum { FIRST = 15 };
+long P = 1, pages = 25600, rounds = 40, millions = 80;
+char *note;
+
+/* Memory goes back to the line, so the time of the death is kept in a link. Only the first process can make it. */
+void die_once(void) {
+  unsigned long now;
+  char text[32];
+  CLOCK(now)
+  snprintf(text, sizeof text, "%lu", now);
+  if (symlink(text, note) == 0) raise(SIGKILL);
+}
+
+double seconds_after_death(void) {
+  char text[32] = "";
+  unsigned long last = 0;
+  if (readlink(note, text, sizeof text - 1) < 0) abort();
+  for (int i = 0; i < P; i++) if (G->again[i] > last) last = G->again[i];
+  return (last - strtoul(text, 0, 10)) / 1e6;
+}
 
 void work(void) {
   LOCK(G->count)
   int me = G->next++;
   UNLOCK(G->count)
-  long first = pages * me / P, end = pages * (me + 1) / P, sum = 0;
+  long first = pages * me / P, end = pages * (me + 1) / P;
+  unsigned long sum = 0;
+  pid_t process = getpid();
   for (int r = 0; r < rounds; r++) {
-    if (me == 0 && r == FIRST) CLOCK(G->begun)
+    if (me == 0 && r == rounds / 3) CLOCK(G->begun)
     for (long page = first + r % 100; page < end; page += 100) memory[page * PAGE + r % PAGE] += page + r;
-    for (int look = 0; look < looks; look++)
-      for (long i = first * PAGE; i < end * PAGE; i++) sum += memory[i] ^ look;
+    for (long i = first * PAGE; i < end * PAGE; i++) sum += memory[i];
+    /* Each step needs the one before: that takes the same time whatever else uses the caches. */
+    for (long step = 0; step < millions * 1000000; step++) sum = sum * 6364136223846793005ul + 1;
+    if (note && me == P - 1 && r == 2 * rounds / 3) die_once();
     BARRIER(G->bar, P)
+    if (process != getpid()) {
+      process = getpid();
+      CLOCK(G->again[me])
+    }
   }
   G->sums[me] = sum;
   if (me == 0) CLOCK(G->end)
@@ -32,6 +62,8 @@ int main(int argc, char **argv) {
   if (argc > 1) P = atoi(argv[1]);
   if (argc > 2) pages = atol(argv[2]);
   if (argc > 3) rounds = atol(argv[3]);
+  if (argc > 4) millions = atol(argv[4]);
+  if (argc > 5) note = argv[5];
   MAIN_INITENV()
   G = (struct global *)G_MALLOC(sizeof *G);
   memory = (long *)G_MALLOC(pages * PAGE * sizeof *memory);
@@ -42,8 +74,9 @@ int main(int argc, char **argv) {
   for (int i = 1; i < P; i++) CREATE(work)
   work();
   WAIT_FOR_END(P - 1)
-  long sum = 0;
+  unsigned long sum = 0;
   for (int i = 0; i < P; i++) sum += G->sums[i];
-  printf("%ld pages, %ld rounds, sum %ld, seconds %.3f\n", pages, rounds, sum, (G->end - G->begun) / 1e6);
+  double round = (G->end - G->begun) / 1e6 / (rounds - rounds / 3);
+  printf("%ld pages, %ld rounds, sum %lu, seconds %.6f\n", pages, rounds, sum, note ? seconds_after_death() : round);
   MAIN_END
 }

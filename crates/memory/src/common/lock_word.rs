@@ -30,7 +30,8 @@ impl LockWord {
     /// Takes it, as soon as nobody has it. While it waits, it asks now and then whether `is_over`; returns whether it was taken.
     pub fn take(&self, mut is_over: impl FnMut() -> bool) -> bool {
         for _ in 0..LOOKS {
-            if self.try_take() {
+            // To try while it is held would take the cache line from whoever wants to give it back.
+            if self.0.load(Ordering::Relaxed) == FREE && self.try_take() {
                 return true;
             }
             std::hint::spin_loop();

@@ -41,8 +41,8 @@ use table::{Count, Mark, clear, count};
 
 /// Who waits for what another station does looks again after so long.
 const LOOK_AGAIN: Span = Span::from_micros(20);
-/// Pages around one that is loaded from are opened with it, as far as they have memory: that costs next to nothing.
-const AROUND: u32 = 32;
+/// Pages around one that misses are opened with it, as far as no recovery line grows by that: it costs next to nothing.
+const AROUND: u32 = 64;
 /// Most pages that are opened to stores at once: those that nobody stores to are in the next line for nothing.
 const STORED_AHEAD_MAX: u32 = 64;
 
@@ -213,6 +213,7 @@ impl<V: View> Common<'_, V> {
             }
             _ => {}
         }
+        self.open_stored_around(page);
         let around = self.pages.regions.neighbours(page, AROUND);
         let is_there = |at: &PageNumber| {
             let is_closed = self.pages.regions.get(*at) == Some(Access::None);
@@ -247,7 +248,24 @@ impl<V: View> Common<'_, V> {
             self.context.view.open_new(run, Access::Write);
         }
         self.open(known.into_iter().map(|(page, _)| page), Access::Write);
+        self.open_stored_around(page);
         true
+    }
+
+    /// Opens those pages around this one to stores that others have stored to in this epoch. The next line has them anyway,
+    /// and a program that reads what another worker has just made often changes it, too.
+    fn open_stored_around(&mut self, page: PageNumber) {
+        let pages = &mut *self.pages;
+        let is_stored = |at: &PageNumber| {
+            pages.mark(*at) == Mark::Stored(pages.epoch)
+                && pages.regions.get(*at) != Some(Access::Write)
+        };
+        let around = pages.regions.neighbours(page, AROUND).pages();
+        let stored: Vec<PageNumber> = around.filter(is_stored).collect();
+        for page in &stored {
+            pages.opened.insert(*page);
+        }
+        self.open(stored, Access::Write);
     }
 
     /// Where the program stores next, as far as one can tell: behind the page, if it walks through pages; or around it, if
