@@ -66,6 +66,12 @@ pub fn run_traced<P: Program>(
     run_told(workers, program, Some(&tell_work_first))
 }
 
+/// What this thread has done since its last event was to wait for others, or to wake them. With a thousand threads on a few
+/// processors that is more than their work.
+pub(super) fn forget_work() {
+    new_work();
+}
+
 /// Microseconds that this thread has had a processor for since it asked last.
 fn new_work() -> u64 {
     thread_local! {

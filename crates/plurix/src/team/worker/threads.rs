@@ -8,7 +8,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use plurix_memory::ViewHandle;
 
 use super::super::TeamError;
-use super::super::trace::{Event, Teller};
+use super::super::trace::{Event, Teller, forget_work};
 use super::super::waits::WaitClock;
 use crate::error::Result;
 
@@ -99,6 +99,13 @@ impl OnThreads<'_> {
         }
     }
 
+    /// The worker goes on with its program, after it has had to do with others.
+    fn goes_on(&self) {
+        if self.tell.is_some() {
+            forget_work();
+        }
+    }
+
     /// Takes a step.
     pub(super) fn step<R>(&self, step: impl FnOnce() -> R) -> R {
         let alone = self.steps_alone.then(|| self.room.step.lock());
@@ -111,6 +118,7 @@ impl OnThreads<'_> {
         self.waits.start();
         self.room.wait(is_over)?;
         self.waits.stop();
+        self.goes_on();
         Ok(())
     }
 
@@ -138,19 +146,20 @@ impl OnThreads<'_> {
         room.wait(|_| has_opened())?;
         self.waits.stop();
         let brought = Arc::clone(&room.state().brought);
+        self.goes_on();
         Ok(brought.to_vec())
     }
 
     pub(super) fn lock(&self, lock: u32) -> Result<()> {
-        self.wait(|state| state.locked.insert(lock))?;
         self.told(Event::Lock(lock));
-        Ok(())
+        self.wait(|state| state.locked.insert(lock))
     }
 
     pub(super) fn unlock(&self, lock: u32) {
         self.told(Event::Unlock(lock));
         self.room.state().locked.remove(&lock);
         self.room.changed.notify_all();
+        self.goes_on();
     }
 
     pub(super) fn raise(&self, flag: u32, value: u64) {
@@ -159,6 +168,7 @@ impl OnThreads<'_> {
         let now = state.flags.entry(flag).or_default();
         *now = value.max(*now);
         self.room.changed.notify_all();
+        self.goes_on();
     }
 
     pub(super) fn wait_raised(&self, flag: u32, least: u64) -> Result<()> {
