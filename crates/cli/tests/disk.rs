@@ -205,7 +205,8 @@ fn a_full_disk_refuses_commits_until_there_is_room() {
 
 #[test]
 fn a_full_disk_costs_checkpoints_first_and_nothing_else_while_the_log_has_room() {
-    let Some(disk) = Disk::new(DISK_MIB) else {
+    // Beside three segments there is room for the images that are kept, and the next one.
+    let Some(disk) = Disk::new(DISK_MIB + 8) else {
         return;
     };
     let line = disk.server_line(&format!("{SEGMENTS} --every 20ms"));
@@ -240,6 +241,10 @@ fn a_full_disk_costs_checkpoints_first_and_nothing_else_while_the_log_has_room()
     for _ in 0..2 * DISK_MIB {
         wait_for("room", || counter.raise(&mut station).ok());
         answered += 1;
+        // A log that outruns the checkpoints by all of the disk waits for an operator.
+        if answered.is_multiple_of(8) {
+            wait_until("a checkpoint", &is_stored);
+        }
     }
     drop(station);
     let (_, errors) = server.end_by(Signal::KILL);
