@@ -10,8 +10,9 @@ use plurix_protocol::team::{
 use plurix_wire::diff::DiffsBuilder;
 use plurix_wire::message::PageRun;
 use plurix_wire::message::peer::{
-    Arrive, Changes, Content, FromCoordinator, Grant, Home, Pages, Release, SequentialMessage,
-    Subscription, ToCoordinator, ToPeer, Want, WeakArrival, WeakMessage, WeakRelease, Written,
+    Arrive, Changes, Content, FromCoordinator, Grant, Home, Pages, Receipt, Received, Release,
+    SequentialMessage, Subscription, ToCoordinator, ToPeer, Want, WeakArrival, WeakMessage,
+    WeakRelease, Written,
 };
 use plurix_wire::message::recovery_line::{Basis, Cut, Marks};
 use plurix_wire::{CommitNumber, Interval, LINE_BYTES, PAGE_BYTES, PageNumber, Rank, SyncId};
@@ -108,6 +109,13 @@ pub(crate) fn check(bytes: &[u8]) {
     }
 }
 
+fn receipt(lock: SyncId) -> Receipt {
+    Receipt {
+        worker: 0,
+        received: Received::Lock(lock),
+    }
+}
+
 impl Scene<'_> {
     /// Does one thing; returns whether the team goes on.
     fn step(&mut self) -> bool {
@@ -153,8 +161,13 @@ impl Scene<'_> {
                 Some(id) => peer.unlock(id),
                 None => Ok(()),
             },
-            5 => peer.raise(id, 1),
-            6 => peer.is_raised(id, 1).map(drop),
+            5 => peer
+                .note(receipt(id), None)
+                .and_then(|()| peer.raise(id, 1)),
+            6 => peer
+                .is_noted(id.0)
+                .and_then(|_| peer.is_raised(id, 1))
+                .map(drop),
             _ => {
                 peer.prefetch(PageRun::new(page, 3));
                 peer.add(id, 1).map(drop)
@@ -231,7 +244,7 @@ impl Scene<'_> {
         let lock = SyncId(self.input.below(2) as u32);
         let (flag, counter, value) = (lock, lock, self.input.below(3) as u64);
         let (interval, run, written) = (self.interval(), self.run(), self.runs());
-        match self.input.below(24) {
+        match self.input.below(27) {
             0 => WeakMessage::Claim { interval, run }.into(),
             1 => WeakMessage::Claimed(self.homes()).into(),
             2 => self.fetch(interval, run),
@@ -286,6 +299,9 @@ impl Scene<'_> {
                 heir: self.rank(),
             }),
             22 => SequentialMessage::Dropped(run).into(),
+            23 => ToCoordinator::Note(vec![receipt(lock); value as usize]).into(),
+            24 => ToCoordinator::AwaitNoted(value as u32).into(),
+            25 => FromCoordinator::Noted(value as u32).into(),
             _ => ToPeer::GiveUp,
         }
     }
@@ -363,6 +379,7 @@ impl Scene<'_> {
         });
         let written = written.collect();
         let release = Release {
+            receipts: Vec::new(),
             interval: self.interval(),
             weak: WeakRelease {
                 written,

@@ -231,6 +231,8 @@ pub enum Mark {
         TeamBeganAgain = "team began again",
         /// A worker stored again what it had stored, in place of computing it.
         StoredAgain = "phase stored again",
+        /// A worker had a lock or a counter in the order that was logged.
+        OrderFollowed = "order followed",
         /// A team went on from a recovery line.
         WentOnFromLine = "team went on from a line",
         /// All parts of a recovery line came together.

@@ -184,8 +184,12 @@ canaries! {
     ForgetLostLine = "forget-lost-line", one in 1;
     /// A page that was overheard is taken by its number, though it may be older than the line.
     TrustNumber = "trust-number", one in 1;
-    /// A phase in which workers had an order among them is stored again as if it would be the same.
-    LogOrdered = "log-ordered", one in 1;
+    /// A phase in which workers raced is stored again as if it would be the same.
+    LogRace = "log-race", one in 1;
+    /// A worker that repeats a phase takes a lock as soon as it is free, and not in the order that was logged.
+    ReceiveOutOfOrder = "receive-out-of-order", one in 1;
+    /// A lock goes back before the coordinator is told who has had it.
+    NoteLate = "note-late", one in 1;
     /// Who lives stores again what it had stored in an earlier phase.
     StoreOtherPhase = "store-other-phase", one in 1;
 }
@@ -233,7 +237,9 @@ impl Canary {
                 | Self::ForgetWithdrawal
                 | Self::ForgetLostLine
                 | Self::TrustNumber
-                | Self::LogOrdered
+                | Self::LogRace
+                | Self::ReceiveOutOfOrder
+                | Self::NoteLate
                 | Self::StoreOtherPhase
         )
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use plurix_net::{Address, ConnectError, NetError};
 use plurix_protocol::team::Error as ProtocolError;
+use plurix_protocol::team::log::Diverged;
 use plurix_wire::message::peer::TEAM_MAX;
 use plurix_wire::message::recovery_line::LineRefusal;
 use plurix_wire::{CommitNumber, Consistency, Rank};
@@ -59,6 +60,9 @@ pub enum TeamError {
     /// The recovery line that the team went on from is gone, or this station is none of the living.
     #[error("the team's recovery line: {0}")]
     LineLost(LineRefusal),
+    /// What stations have [logged](crate::team::TeamOptions::logging) does not fit; the team forms anew, and computes it again.
+    #[error(transparent)]
+    Diverged(#[from] Diverged),
     /// Very many teams have had recovery lines since this one.
     #[error(
         "the page server has forgotten how the team goes on from its recovery line {0}, since very many \

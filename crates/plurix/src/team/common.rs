@@ -8,10 +8,10 @@
 use std::sync::Arc;
 
 use plurix_memory::CommonMemory;
-use plurix_protocol::team::{Boundary, Consistency};
+use plurix_protocol::team::Consistency;
 use tracing::debug;
 
-use super::engine::{Core, Engine, at_barrier};
+use super::engine::Engine;
 use super::record::Formation;
 use super::region::RegionRecord;
 use super::{TeamError, TeamOptions};
@@ -36,13 +36,13 @@ pub(super) fn agree(
         false => None,
     };
     let name = common.as_ref().and_then(CommonMemory::name);
-    let brought = meet(engine, name.map(String::into_bytes))?;
+    let brought = engine.meet(name.map(String::into_bytes))?;
     let name = brought.first().cloned().flatten().unwrap_or_default();
     if formation.rank > 0 && is_near && !name.is_empty() {
         let name = String::from_utf8_lossy(&name);
         common = noted(CommonMemory::open(&name, bytes, formation.key));
     }
-    let can = meet(engine, common.is_some().then(|| vec![1]))?;
+    let can = engine.meet(common.is_some().then(|| vec![1]))?;
     if can.len() != usize::from(formation.size()) || !can.iter().all(Option::is_some) {
         return Ok(());
     }
@@ -58,11 +58,4 @@ fn noted(common: std::io::Result<CommonMemory>) -> Option<CommonMemory> {
         debug!(target: "plurix::team", %error, "stations of this host do without common memory");
     };
     common.inspect_err(told).ok()
-}
-
-/// A barrier of stations; returns what each has brought, by rank.
-fn meet(engine: &Engine, brings: Option<Vec<u8>>) -> Result<Vec<Option<Vec<u8>>>> {
-    let arrive = |core: &mut Core| Ok(core.peer.arrive(brings, Boundary::Within)?);
-    engine.wait(at_barrier(arrive))?;
-    Ok(engine.with(|core| core.peer.brought().clone()))
 }

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use plurix_memory::{CommonMemory, View};
 use plurix_net::{Connection, GLANCES, NetError, Spinner};
 use plurix_protocol::Time;
-use plurix_protocol::team::{Command, Error as ProtocolError, Peer};
+use plurix_protocol::team::{Boundary, Brought, Command, Error as ProtocolError, Peer};
 use plurix_wire::message::peer::{SequentialMessage, ToPeer, WeakMessage};
 use plurix_wire::message::recovery_line::{Cut, LineState};
 use plurix_wire::{CommitNumber, PageNumber, Rank};
@@ -180,6 +180,13 @@ impl Engine {
     ) -> Result<R, TeamError> {
         let mut act = Some(act);
         self.wait(|core| Ok(act.take().map(|act| act(&mut core.peer)).transpose()?))
+    }
+
+    /// A barrier of stations, without their workers; returns what each has brought, by rank, if anybody has.
+    pub(super) fn meet(&self, brings: Option<Vec<u8>>) -> Result<Brought, TeamError> {
+        let arrive = |core: &mut Core| Ok(core.peer.arrive(brings, Boundary::Within)?);
+        self.wait(at_barrier(arrive))?;
+        Ok(self.with(|core| core.peer.brought().clone()))
     }
 
     /// What the service does: drives when something comes and nobody else does, until the end.

@@ -137,6 +137,8 @@ pub struct Setup<'a, 's> {
     workers: usize,
     /// That of all regions, whatever the program says.
     consistency: Option<Consistency>,
+    /// Their unit, likewise.
+    unit_bytes: Option<usize>,
     regions: Vec<RegionRecord>,
     /// Pages that regions take without a heap; the first one is nobody's.
     pages: u64,
@@ -147,6 +149,7 @@ impl<'a, 's> Setup<'a, 's> {
         Self {
             heap: Some(tx),
             consistency: team.consistency,
+            unit_bytes: team.unit_bytes,
             ..Self::alone(usize::from(team.stations) * usize::from(team.workers))
         }
     }
@@ -157,6 +160,7 @@ impl<'a, 's> Setup<'a, 's> {
             heap: None,
             workers,
             consistency: None,
+            unit_bytes: None,
             regions: Vec::new(),
             pages: 1,
         }
@@ -187,16 +191,10 @@ impl<'a, 's> Setup<'a, 's> {
         len: usize,
         options: &RegionOptions,
     ) -> Result<Region<T>> {
-        if !options.is_sound() {
-            return Err(TeamError::BadRegion.into());
-        }
-        if self.regions.len() == REGIONS_MAX {
-            return Err(TeamError::TooManyRegions(REGIONS_MAX).into());
-        }
+        let options = self.admit(options)?;
         let bytes = (len as u64).checked_mul(size_of::<T>() as u64);
         let bytes = bytes.filter(|bytes| *bytes < HEAP_BYTES_MAX);
         let bytes = bytes.ok_or(ErrorKind::OutOfMemory { bytes: u64::MAX })?;
-        let consistency = self.consistency.unwrap_or(options.consistency);
         // Two pages at least, so that it is a run of pages and no part of one.
         let pages = bytes.div_ceil(PAGE_BYTES as u64).max(2);
         let offset = match &mut self.heap {
@@ -204,10 +202,23 @@ impl<'a, 's> Setup<'a, 's> {
             None => self.bytes(),
         };
         self.pages += pages;
-        let options = options.consistency(consistency);
         self.regions
             .push(RegionRecord::new(offset, pages, &options));
-        Ok(Region::at(offset, len, consistency))
+        Ok(Region::at(offset, len, options.consistency))
+    }
+
+    /// The options that one more region gets, if there may be one.
+    fn admit(&self, options: &RegionOptions) -> Result<RegionOptions> {
+        let options = options
+            .consistency(self.consistency.unwrap_or(options.consistency))
+            .unit_bytes(self.unit_bytes.unwrap_or(options.unit_bytes));
+        if !options.is_sound() {
+            return Err(TeamError::BadRegion.into());
+        }
+        if self.regions.len() == REGIONS_MAX {
+            return Err(TeamError::TooManyRegions(REGIONS_MAX).into());
+        }
+        Ok(options)
     }
 
     /// A region of memory that was allocated before, all of it zeros, and that no transaction changes any more. So a
@@ -220,14 +231,10 @@ impl<'a, 's> Setup<'a, 's> {
         memory: Ptr<[[u8; PAGE_BYTES]]>,
         options: &RegionOptions,
     ) -> Result<()> {
-        if !options.is_sound() || memory.is_empty() {
+        if memory.is_empty() {
             return Err(TeamError::BadRegion.into());
         }
-        if self.regions.len() == REGIONS_MAX {
-            return Err(TeamError::TooManyRegions(REGIONS_MAX).into());
-        }
-        let consistency = self.consistency.unwrap_or(options.consistency);
-        let options = options.consistency(consistency);
+        let options = self.admit(options)?;
         let region = RegionRecord::new(memory.offset(), memory.len() as u64, &options);
         self.regions.push(region);
         Ok(())
@@ -270,12 +277,15 @@ pub struct TeamOptions {
     pub read_ahead: u32,
     /// What workers see of each other's stores to all regions, whatever the program says of each.
     pub consistency: Option<Consistency>,
+    /// The [unit](RegionOptions::unit_bytes) of all regions, likewise.
+    pub unit_bytes: Option<usize>,
     /// When recovery lines are taken, from which the team goes on if it loses a station; with none it
     /// begins again.
     pub lines: Option<LineOptions>,
-    /// Stations keep what their workers have stored since the newest line, so many bytes at most. When another one is lost, they store it again
-    /// in place of computing it, and only its successor computes. For weak and sequential regions, and programs whose phases do the same
-    /// when they run again; where workers had an order by locks, flags, counters or cells, all run again who did.
+    /// Stations keep what their workers have stored since the newest line, and in which order all have had locks and counters: so
+    /// many bytes at most. When another one is lost, they store it again in place of computing it, and only its successor computes.
+    /// For weak and sequential regions, and programs whose phases do the same when they receive the same. A phase in which workers
+    /// race, by cells or by publishing and refreshing, is computed again with all that follows it.
     pub logging: Option<u64>,
     /// When a station is lost, workers of the others run on with whatever is in memory until their phase ends, which
     /// that may keep from ending. After so long this process ends, so that whoever watches it starts another one; by
@@ -311,6 +321,7 @@ impl TeamOptions {
             common_memory: false,
             read_ahead: Settings::default().read_ahead,
             consistency: None,
+            unit_bytes: None,
             lines: None,
             logging: None,
             end_after: None,

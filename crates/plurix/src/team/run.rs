@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use plurix_memory::{Access, Faults, Mechanism, with_fault_stack};
 use plurix_net::Address;
-use plurix_protocol::team::{Boundary, Consistency};
+use plurix_protocol::team::Consistency;
 use plurix_wire::message::peer::TEAM_MAX;
 use plurix_wire::message::recovery_line::{LineRefusal, RecoveryLine};
 use plurix_wire::{PageNumber, Rank};
 use tracing::{info, warn};
 
-use super::engine::{Core, Counts, Engine, at_barrier};
+use super::engine::{Core, Counts, Engine};
 use super::keeper::{self, LineClient};
 use super::log::{Log, Recorder};
 use super::record::Formation;
@@ -182,10 +182,10 @@ impl Station {
     }
 }
 
-/// Whether a station was lost, so that another may take its place.
+/// Whether a station was lost, or something else that the next formation can do without.
 fn is_loss(error: &crate::Error) -> bool {
-    use TeamError::{LineLost, Lost};
-    matches!(error.kind(), ErrorKind::Team(why) if matches!(**why, Lost { .. } | LineLost(_)))
+    use TeamError::{Diverged, LineLost, Lost};
+    matches!(error.kind(), ErrorKind::Team(why) if matches!(**why, Lost { .. } | LineLost(_) | Diverged(_)))
 }
 
 /// Has a thread give the memory of a formation back, for which the kernel takes as long as for hundreds of
@@ -253,7 +253,7 @@ fn work(
     program: &dyn Untyped,
     end: &mut End<'_>,
 ) -> Result<Report<Kept>> {
-    let (first, steps) = lay_out(station, (engine, client, formation), team, program)?;
+    let (first, steps) = lay_out(station, (engine, client, formation, log), team, program)?;
     let begin = Instant::now();
     let phases = AtomicU64::new(first);
     let start = (first, &phases);
@@ -333,7 +333,7 @@ fn run_workers(
             holds_up: team.lines.is_some_and(LineOptions::is_blocking),
             stepper: steps.map(Stepper::new),
             within: None,
-            recorder: log.map(|log| Recorder::new(log, index)),
+            recorder: log.map(|log| Box::new(Recorder::new(log, engine, handle.clone(), index))),
         };
         let worker = Worker {
             index,
@@ -425,7 +425,7 @@ fn run_phases(
 /// recovery line that they begin as. Returns the first phase.
 fn lay_out(
     station: &mut Station,
-    (engine, client, formation): (&Engine, Option<&LineClient>, &Formation),
+    (engine, client, formation, log): (&Engine, Option<&LineClient>, &Formation, Option<&Log>),
     team: &TeamOptions,
     program: &dyn Untyped,
 ) -> Result<(u64, Option<Steps>)> {
@@ -443,7 +443,7 @@ fn lay_out(
         }
         set_up(station, team, program, &|_| Ok(()))?;
     }
-    meet(engine, line)?;
+    engine.meet(line)?;
     station.latest()?;
     let regions = station.transaction(|tx| {
         let regions = record::regions(tx, name)?;
@@ -468,7 +468,10 @@ fn lay_out(
     if has_steps && formation.rank == 0 {
         steps::go_back(station, team, formation, phase)?;
     }
-    meet(engine, None)?;
+    let brought = engine.meet(log.and_then(|log| log.brings(phase, formation.size())))?;
+    if let Some(log) = log {
+        log.resume(phase, &brought, engine.common.get().is_some());
+    }
     if !has_steps {
         return Ok((phase, None));
     }
@@ -510,13 +513,6 @@ fn ask(client: &LineClient) -> std::result::Result<(u64, Option<RecoveryLine>), 
         TeamError::LineLost(LineRefusal::OtherLine(line)) => TeamError::LineForgotten(line),
         error => error,
     })
-}
-
-/// A barrier of stations, without their workers.
-fn meet(engine: &Engine, brings: Option<Vec<u8>>) -> Result<()> {
-    let arrive = |core: &mut Core| Ok(core.peer.arrive(brings, Boundary::Within)?);
-    engine.wait(at_barrier(arrive))?;
-    Ok(())
 }
 
 /// Brings page faults of workers to the engine.

@@ -9,7 +9,7 @@
 //!   barrier that is a cut ──► cuts ── Succession, Keeper ──────────────► page server
 //! ```
 //!
-//! Beside them, [`log`] keeps what workers have stored, for those who need not compute it again.
+//! Beside them, [`log`] keeps what workers have stored and received, for those who need not compute it again.
 //!
 //! `pages` says what a page protocol is, and where that of another consistency model goes. Synchronisation
 //! and cuts are the same for all of them.

@@ -238,7 +238,7 @@ impl World {
         let (line, phase) = (start.number, start.phase);
         let text = format_args!("team {number} begins from line {line} in interval {phase}");
         self.tell(Kind::Note, text);
-        self.team.logs.begin();
+        self.team.logs.begin(phase, self.chaos);
         let (plan, heap_bytes) = (&self.plan.team, self.plan.leader.heap_bytes);
         self.team.life = Life::new(number, plan, heap_bytes, &self.team.scripts, start);
         for other in 0..plan.stations {

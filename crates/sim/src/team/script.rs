@@ -59,25 +59,12 @@ pub(super) enum Step {
 }
 
 impl Step {
-    /// Whether workers have an order by it that may be another one the next time.
-    pub(super) fn orders(self) -> bool {
-        match self {
-            Self::AddFreely(..)
-            | Self::AddToBoth(..)
-            | Self::LoadFreely(_)
-            | Self::Acquire(_)
-            | Self::Release(_)
-            | Self::Raise(_)
-            | Self::Await(..)
-            | Self::Count(..) => true,
-            Self::Store(..)
-            | Self::Load(_)
-            | Self::Add(..)
-            | Self::Ask(_)
-            | Self::Heed(_)
-            | Self::Prefetch(_)
-            | Self::Compute(_) => false,
-        }
+    /// Whether it may find what others do at the same time.
+    pub(super) fn races(self) -> bool {
+        matches!(
+            self,
+            Self::AddFreely(..) | Self::AddToBoth(..) | Self::LoadFreely(_)
+        )
     }
 
     pub(super) fn name(self) -> &'static str {
@@ -156,8 +143,8 @@ const RACED_AT: u16 = 3000;
 const FREE_AT: u16 = 3200;
 const FREE_BYTES: u64 = 3;
 const COUNTERS: u64 = 2;
-/// How many of a hundred intervals are quiet where stations keep logs.
-const QUIET_PERCENT: u64 = 70;
+/// Where stations keep logs, so many of a hundred intervals have no races.
+const REPEATABLE_PERCENT: u64 = 80;
 /// The first flag.
 const FLAGS: u32 = 1000;
 
@@ -206,8 +193,8 @@ struct Writer<'a> {
     shares: Vec<Share>,
     announced: u16,
     scripts: Scripts,
-    /// Workers do not synchronise in this interval, but for its barrier.
-    is_quiet: bool,
+    /// Workers do not race in this interval.
+    is_repeatable: bool,
     /// Told in this interval: where, by what byte, under which lock.
     announcements: Vec<(Spot, Spot, SyncId)>,
     /// Told in this interval: where, by which flag, by whom.
@@ -228,7 +215,7 @@ impl<'a> Writer<'a> {
             shares: vec![Share::Constant; pages.len()],
             pages,
             announced: 0,
-            is_quiet: false,
+            is_repeatable: false,
             scripts: Scripts {
                 steps: vec![Vec::new(); plan.worker_at.len()],
                 brings: Vec::new(),
@@ -246,8 +233,7 @@ impl<'a> Writer<'a> {
         }
         for interval in 0..self.plan.intervals {
             self.share_out();
-            // Others are not logged.
-            self.is_quiet = self.plan.has_logs && self.random.chance(QUIET_PERCENT);
+            self.is_repeatable = self.plan.has_logs && self.random.chance(REPEATABLE_PERCENT);
             self.announcements.clear();
             self.raised.append(&mut self.flags);
             for worker in 0..self.plan.worker_at.len() {
@@ -343,10 +329,10 @@ impl<'a> Writer<'a> {
             race.interval == interval && (race.one == worker || race.other == worker)
         });
         for _ in 0..self.random.below(self.plan.phrases + 1) {
-            if !self.sequential.is_empty() && !self.is_quiet && self.random.chance(30) {
+            if !self.sequential.is_empty() && !self.is_repeatable && self.random.chance(30) {
                 steps.push(self.free());
             } else {
-                self.phrase(worker, race.is_none() && !self.is_quiet, &mut steps);
+                self.phrase(worker, race.is_none(), &mut steps);
             }
         }
         // Whoever has a page alone mostly stores to it, so that it moves.

@@ -17,6 +17,7 @@ use plurix_protocol::Span;
 use plurix_protocol::team::log::Recorder;
 use plurix_protocol::team::{Access, Error, Peer, Ticket};
 use plurix_wire::SyncId;
+use plurix_wire::message::peer::Received;
 
 use super::oracle::refusals::honest;
 use super::races;
@@ -40,7 +41,11 @@ pub(super) struct Worker {
     /// What it last asked for was announced.
     has_heard: bool,
     pub(super) recorder: Recorder,
-    /// Where it has stored in this interval.
+    /// That knows of the step that it is about to take,
+    pub(super) is_recorded: bool,
+    /// and wants it to receive this, behind so many others.
+    pub(super) expected: Option<(u32, Received)>,
+    /// Where it has stored since others could last see that.
     pub(super) stored: BTreeSet<Spot>,
     /// If it stores again what it had stored, in place of its script.
     pub(super) again: Option<Vec<Step>>,
@@ -61,8 +66,8 @@ enum End {
     After(Span),
     /// Not now.
     Waits,
-    /// Whoever waits for a lock or a flag here must look again.
-    GaveBack,
+    /// Whoever waits here for a lock, a flag or its turn must look again.
+    Wakes,
 }
 
 impl Worker {
@@ -77,6 +82,8 @@ impl Worker {
             ticket: None,
             has_heard: false,
             recorder: Recorder::new(index),
+            is_recorded: false,
+            expected: None,
             stored: BTreeSet::new(),
             again: None,
         }
@@ -84,7 +91,7 @@ impl Worker {
 
     /// Whether it has done nothing of its interval yet.
     pub(super) fn is_at_begin(&self) -> bool {
-        self.at == 0
+        self.at == 0 && !self.is_recorded
     }
 
     /// Begins its next interval.
@@ -151,13 +158,14 @@ impl World {
         }
         let worker = &mut self.team.life.workers[index];
         worker.at += 1;
+        worker.is_recorded = false;
         let station = worker.station;
         let span = match end {
             End::After(span) => span,
             _ => Span(self.team.pace.within(self.plan.team.think_ns.clone())),
         };
         self.schedule_step(index, span);
-        if matches!(end, End::GaveBack) {
+        if matches!(end, End::Wakes) {
             self.wake_workers(station);
         }
         self.flush_peer(station)
@@ -185,8 +193,8 @@ impl World {
     }
 
     fn work(&mut self, index: usize, step: Step) -> Result<End, Violation> {
-        if step.orders() {
-            self.team.life.workers[index].recorder.orders();
+        if !self.record_step(index, step)? {
+            return Ok(End::Waits);
         }
         match step {
             Step::Store(spot, value) => self.store(index, step, spot, |_| value),
@@ -243,7 +251,7 @@ impl World {
     }
 
     /// A worker asks something of its station, which that may not refuse.
-    fn ask<R>(
+    pub(super) fn ask<R>(
         &mut self,
         index: usize,
         step: Step,
@@ -371,7 +379,8 @@ impl World {
         self.team.life.workers[index].held.push(lock);
         self.team.life.oracles.locks.acquired(index, lock)?;
         self.team.life.races.acquire(index, lock);
-        Ok(End::Done)
+        self.note_receipt(index, step, Received::Lock(lock))?;
+        Ok(End::Wakes)
     }
 
     fn give_back(&mut self, index: usize, step: Step, lock: SyncId) -> Result<End, Violation> {
@@ -380,14 +389,14 @@ impl World {
         self.team.life.oracles.locks.released(lock);
         self.team.life.races.release(index, lock);
         self.ask(index, step, |peer| peer.unlock(lock))?;
-        Ok(End::GaveBack)
+        Ok(End::Wakes)
     }
 
     fn raise(&mut self, index: usize, step: Step, flag: SyncId) -> Result<End, Violation> {
         self.team.life.races.release(index, flag);
         self.team.life.oracles.flags.insert(flag, 1);
         self.ask(index, step, |peer| peer.raise(flag, 1))?;
-        Ok(End::GaveBack)
+        Ok(End::Wakes)
     }
 
     fn wait(&mut self, index: usize, step: Step, flag: SyncId) -> Result<End, Violation> {
@@ -420,7 +429,8 @@ impl World {
             .oracles
             .counters
             .added(counter, before, value);
-        Ok(End::Done)
+        self.note_receipt(index, step, Received::Count(counter, before))?;
+        Ok(End::Wakes)
     }
 
     /// A worker has come to the end of its interval; the last one of a station makes it arrive.

@@ -351,7 +351,7 @@ impl<'t> Worker<'t> {
         run: impl FnOnce(&mut Self) -> Result<Turn<T>>,
     ) -> Result<Turn<T>> {
         if let Memory::Pages(pages) = &self.memory
-            && let Some(events) = pages.begin_phase(phase)
+            && let Some(events) = pages.recorder.as_ref().and_then(|it| it.begin(phase))
         {
             pages.repeat((self.index, self.count), &events)?;
             return Ok(Turn::Next);
@@ -363,18 +363,21 @@ impl<'t> Worker<'t> {
     /// whether it was; returns whether all say the same.
     pub(super) fn end_phase(&mut self, phase: u64, is_done: bool) -> Result<bool> {
         const IS_DONE: u64 = 1;
-        const MAY_DIFFER: u64 = 2;
+        const IS_REPEATABLE: u64 = 2;
         let next = (!is_done).then_some(phase + 1);
         let mut says = if is_done { IS_DONE } else { 0 };
         if let Memory::Pages(pages) = &self.memory
-            && pages.end_phase(phase, is_done)?
+            && let Some(recorder) = &pages.recorder
+            && recorder.end(is_done)?
         {
-            says |= MAY_DIFFER;
+            says |= IS_REPEATABLE;
         }
         let all = self.gather_at(says, next)?;
         if let Memory::Pages(pages) = &self.memory {
             pages.wait_for_line()?;
-            pages.pass_phase(phase, all.iter().any(|says| says & MAY_DIFFER != 0));
+            if let Some(recorder) = &pages.recorder {
+                recorder.passes_phase(all.iter().all(|says| says & IS_REPEATABLE != 0));
+            }
         }
         Ok(all.iter().all(|it| it & IS_DONE == says & IS_DONE))
     }

@@ -8,11 +8,12 @@ use plurix_memory::{
 };
 use plurix_protocol::team::Boundary;
 use plurix_wire::message::PageRun;
+use plurix_wire::message::peer::Received;
 use plurix_wire::{Rank, SyncId};
 
 use super::super::TeamError;
 use super::super::engine::{Core, Engine, at_barrier};
-use super::super::log::{Event, Recorder};
+use super::super::log::{Event, Recorder, Wish};
 use super::super::steps::{Kind, Step, Stepper};
 use super::super::waits::WaitClock;
 use super::{Memory, Worker};
@@ -35,8 +36,8 @@ pub(in super::super) struct OnPages<'t> {
     pub(in super::super) stepper: Option<Stepper<'t>>,
     /// The one that it is in, which works on them.
     pub(in super::super) within: Option<Step<'t>>,
-    /// What keeps what it stores.
-    pub(in super::super) recorder: Option<Recorder<'t>>,
+    /// What logs what it does.
+    pub(in super::super) recorder: Option<Box<Recorder<'t>>>,
 }
 
 impl<'t> OnPages<'t> {
@@ -109,54 +110,32 @@ impl<'t> OnPages<'t> {
         Ok(())
     }
 
-    /// Workers have an order from here on that may be another one when the phase runs again.
-    fn orders(&self) {
-        self.recorder.iter().for_each(Recorder::orders);
-    }
-
-    /// The worker begins a phase; returns what it had done in it, if it need not do it again.
-    pub(in super::super) fn begin_phase(&self, phase: u64) -> Option<Vec<Event>> {
-        self.recorder.as_ref()?.begin(phase)
+    /// Tells the recorder something, if there is one.
+    fn record(&self, tell: impl FnOnce(&Recorder<'t>) -> Result<()>) -> Result<()> {
+        self.recorder.as_deref().map_or(Ok(()), tell)
     }
 
     /// Does again what others had noticed of a phase.
-    pub(in super::super) fn repeat(&self, who: (usize, usize), events: &[Event]) -> Result<()> {
+    pub(super) fn repeat(&self, who: (usize, usize), events: &[Event]) -> Result<()> {
         for event in events {
-            match event {
-                Event::Stored(offset, bytes) => {
-                    let mut place = self.view.slice_mut::<u8>(*offset, bytes.len())?;
+            match *event {
+                Event::Stored(offset, ref bytes) => {
+                    let mut place = self.view.slice_mut::<u8>(offset, bytes.len())?;
                     place.copy_from_slice(bytes);
                 }
-                Event::Met(bytes) => drop(self.meet(who, bytes, None)?),
+                Event::Met(ref bytes) => drop(self.meet(who, bytes, None)?),
+                Event::Locked(lock) => self.lock(lock.0)?,
+                Event::Unlocked(lock) => self.unlock(lock.0),
+                Event::Raised(flag, value) => self.raise(flag.0, value)?,
+                Event::Awaited(flag, least) => self.wait_raised(flag.0, least)?,
+                Event::Added(counter, value) => drop(self.fetch_add(counter.0, value)?),
             }
         }
         Ok(())
     }
 
-    /// The phase has ended, but for the barrier behind it; returns whether it may do something else when it runs again. The last one
-    /// is always run again, for what the program returns.
-    pub(super) fn end_phase(&self, phase: u64, is_last: bool) -> Result<bool> {
-        let has_lasted = || !is_last && self.engine.with(|core| core.failure().is_none());
-        match &self.recorder {
-            Some(recorder) => recorder.end(&self.view, phase, has_lasted),
-            None => Ok(false),
-        }
-    }
-
-    /// All have passed that barrier.
-    pub(super) fn pass_phase(&self, phase: u64, may_differ: bool) {
-        if let Some(recorder) = &self.recorder {
-            let wants_line = recorder.wants_line();
-            let line = self.engine.with(|core| {
-                core.lines.is_urgent |= wants_line;
-                core.lines.epoch.line
-            });
-            recorder.passes(phase, line, may_differ);
-        }
-    }
-
     pub(super) fn cell<T: Number>(&self, offset: u64) -> Result<Cell<'_, T>> {
-        self.orders();
+        self.record(Recorder::races)?;
         self.changes()?;
         Ok(self.view.cell(offset)?)
     }
@@ -179,7 +158,7 @@ impl<'t> OnPages<'t> {
     }
 
     pub(super) fn publish(&self, mut pages: Option<PageRun>) -> Result<()> {
-        self.orders();
+        self.record(Recorder::races)?;
         let published = self.engine.wait(|core| {
             if let Some(pages) = pages.take() {
                 core.peer.publish_run(pages);
@@ -190,7 +169,7 @@ impl<'t> OnPages<'t> {
     }
 
     pub(super) fn refresh(&self, pages: PageRun) -> Result<()> {
-        self.orders();
+        self.record(Recorder::races)?;
         let refreshed = self.engine.tell(|peer| {
             peer.refresh_run(pages);
             Ok(())
@@ -199,12 +178,12 @@ impl<'t> OnPages<'t> {
     }
 
     pub(super) fn raise(&self, flag: u32, value: u64) -> Result<()> {
-        self.orders();
+        self.record(|it| it.does(Event::Raised(SyncId(flag), value)))?;
         Ok(self.engine.tell(|peer| peer.raise(SyncId(flag), value))?)
     }
 
     pub(super) fn wait_raised(&self, flag: u32, least: u64) -> Result<()> {
-        self.orders();
+        self.record(|it| it.does(Event::Awaited(SyncId(flag), least)))?;
         self.wait(|core| {
             let is_raised = core.peer.is_raised(SyncId(flag), least)?;
             Ok(is_raised.then_some(()))
@@ -212,7 +191,16 @@ impl<'t> OnPages<'t> {
     }
 
     pub(super) fn lock(&self, lock: u32) -> Result<()> {
-        self.orders();
+        let Some(recorder) = &self.recorder else {
+            return self.take_lock(lock);
+        };
+        let id = SyncId(lock);
+        recorder.does(Event::Locked(id))?;
+        let take = || self.take_lock(lock).map(|()| Received::Lock(id));
+        recorder.receives(Wish::Lock(id), take).map(drop)
+    }
+
+    fn take_lock(&self, lock: u32) -> Result<()> {
         if let Some(common) = self.engine.common.get() {
             match common.try_lock(lock) {
                 Wished::Taken => return Ok(()),
@@ -237,7 +225,7 @@ impl<'t> OnPages<'t> {
         if self.engine.common.get().is_none() {
             return Ok(false);
         }
-        self.orders();
+        self.record(Recorder::races)?;
         if !word.try_take() {
             self.wait_in_common(|has_failed| word.take(has_failed))?;
         }
@@ -257,6 +245,12 @@ impl<'t> OnPages<'t> {
     }
 
     pub(super) fn unlock(&self, lock: u32) {
+        if let Some(recorder) = &self.recorder
+            && recorder.does(Event::Unlocked(SyncId(lock))).is_err()
+        {
+            // What it has stored cannot be read, and so not be logged. Whoever follows an order hears of that when it next asks.
+            let _ = recorder.races();
+        }
         let common = self.engine.common.get();
         if common.is_some_and(|common| common.unlock(lock)) {
             return;
@@ -277,12 +271,24 @@ impl<'t> OnPages<'t> {
     }
 
     pub(super) fn fetch_add(&self, counter: u32, value: u64) -> Result<u64> {
-        self.orders();
+        let id = SyncId(counter);
+        let Some(recorder) = &self.recorder else {
+            return self.add(id, value);
+        };
+        recorder.does(Event::Added(id, value))?;
+        let add = || Ok(Received::Count(id, self.add(id, value)?));
+        match recorder.receives(Wish::Count(id), add)? {
+            Received::Count(_, before) => Ok(before),
+            Received::Lock(_) => unreachable!("a worker receives what it wishes"),
+        }
+    }
+
+    fn add(&self, counter: SyncId, value: u64) -> Result<u64> {
         let mut ticket = None;
         let before = self.engine.wait(|core| {
             let ticket = match ticket {
                 Some(ticket) => ticket,
-                None => *ticket.insert(core.peer.add(SyncId(counter), value)?),
+                None => *ticket.insert(core.peer.add(counter, value)?),
             };
             Ok(core.peer.before(ticket))
         });
@@ -297,9 +303,20 @@ impl<'t> OnPages<'t> {
         bytes: &[u8],
         next: Option<u64>,
     ) -> Result<Vec<u8>> {
+        self.record(|it| it.arrives(bytes))?;
+        let brought = self.wait_for_all(who, bytes, next)?;
         if let Some(recorder) = &self.recorder {
-            recorder.meets(&self.view, bytes)?;
+            recorder.passes_barrier();
         }
+        Ok(brought)
+    }
+
+    fn wait_for_all(
+        &self,
+        who: (usize, usize),
+        bytes: &[u8],
+        next: Option<u64>,
+    ) -> Result<Vec<u8>> {
         if let Some(common) = self.engine.common.get()
             && let Some(brought) = self.meet_in_common(common, who, bytes, next)?
         {

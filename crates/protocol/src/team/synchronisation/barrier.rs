@@ -67,6 +67,7 @@ impl<V: View> Peer<V> {
         if rests != [true; 2] || is_raising && !canary::strikes(Canary::LateFlag) {
             return;
         }
+        self.tell_receipts();
         let weak = self.weak().arrive();
         let place = &mut self.synchronisation.barrier.place;
         if let Place::Coming(arrive) = std::mem::replace(place, Place::Arrived) {
@@ -115,6 +116,7 @@ impl<V: View> Peer<V> {
         self.weak().pass(&release.weak)?;
         self.sequential().see_stores();
         self.synchronisation.barrier.brought = release.brought;
+        self.synchronisation.receipts.pass(release.receipts);
         self.synchronisation.barrier.place = Place::Away;
         self.context.rests = false;
         if let Some(cut) = release.cut {

@@ -1,10 +1,13 @@
-//! The first station's part for all: when barriers open, who has which lock, how high flags are, and counters.
+//! The first station's part for all: when barriers open, who has which lock, how high flags are, counters, and the order of
+//! receipts.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use plurix_wire::canary::{self, Canary};
 use plurix_wire::message::PageRun;
-use plurix_wire::message::peer::{Arrive, FromCoordinator, Release, ToCoordinator};
+use plurix_wire::message::peer::{
+    Arrive, FromCoordinator, RECEIPTS_MAX, Receipt, Release, ToCoordinator,
+};
 use plurix_wire::message::recovery_line::{Boundary, Cut, Marks};
 use plurix_wire::{Interval, Rank, SyncId};
 use rustc_hash::FxHashMap;
@@ -20,6 +23,10 @@ pub(in crate::team) struct Coordinator {
     locks: FxHashMap<SyncId, Lock>,
     flags: BTreeMap<SyncId, Flag>,
     counters: BTreeMap<SyncId, u64>,
+    /// What was noted in this interval,
+    receipts: Vec<Receipt>,
+    /// and who waits until that is so much.
+    awaiting: Vec<(Rank, u32)>,
     notices: Notices,
     /// Cuts so far.
     cuts: u32,
@@ -98,6 +105,15 @@ impl Coordinator {
                 self.out.push((from, FromCoordinator::Added(*total)));
                 *total = total.wrapping_add(value);
             }
+            ToCoordinator::Note(receipts) => {
+                self.receipts.extend(receipts);
+                self.receipts.truncate(RECEIPTS_MAX + 1);
+                self.tell_noted();
+            }
+            ToCoordinator::AwaitNoted(count) => {
+                self.awaiting.push((from, count));
+                self.tell_noted();
+            }
         }
         Ok(std::mem::take(&mut self.out))
     }
@@ -131,10 +147,13 @@ impl Coordinator {
                 interval: self.interval,
                 cut,
                 brought: brought.clone(),
+                receipts: self.receipts.clone(),
                 weak,
             };
             self.out.push((rank, FromCoordinator::Release(release)));
         }
+        self.receipts.clear();
+        self.awaiting.clear();
         self.interval = self.interval.next();
     }
 
@@ -227,6 +246,14 @@ impl Coordinator {
             self.notices.note(from, &earlier);
         }
         self.notices.note(from, written);
+    }
+
+    /// Tells those who wait for receipts, if there are as many as they want.
+    fn tell_noted(&mut self) {
+        let count = self.receipts.len() as u32;
+        for (rank, _) in self.awaiting.extract_if(.., |awaiting| awaiting.1 <= count) {
+            self.out.push((rank, FromCoordinator::Noted(count)));
+        }
     }
 
     /// Tells those who wait for a flag, if it is as high as they want.

@@ -28,6 +28,8 @@ impl<V: View> Peer<V> {
         let ticket = Ticket(counters.next);
         counters.next += 1;
         counters.asked.push_back(ticket);
+        // So the order has those of all stations in turns, and several successors can follow it side by side.
+        self.tell_receipts();
         self.context
             .tell(COORDINATOR, ToCoordinator::Add { counter, value });
         self.settle()?;

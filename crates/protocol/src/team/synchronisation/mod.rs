@@ -15,7 +15,9 @@ mod coordinator;
 mod counters;
 mod flags;
 mod locks;
+mod receipts;
 
+use plurix_wire::canary::{self, Canary};
 use plurix_wire::message::PageRun;
 use plurix_wire::message::peer::{FromCoordinator, ToCoordinator};
 use plurix_wire::{Rank, SyncId};
@@ -29,6 +31,7 @@ use counters::Counters;
 pub use counters::Ticket;
 use flags::Flags;
 use locks::Locks;
+use receipts::Receipts;
 
 /// What a station knows of barriers, locks, flags and counters.
 #[derive(Debug, Clone, Default)]
@@ -37,6 +40,7 @@ pub(super) struct Synchronisation {
     locks: Locks,
     flags: Flags,
     counters: Counters,
+    receipts: Receipts,
     /// What the coordinator is told as soon as all that was released can be seen.
     owed: Vec<Owed>,
     /// At the first rank alone.
@@ -80,6 +84,10 @@ impl<V: View> Peer<V> {
                 written,
             } => self.raised(flag, value, &written),
             FromCoordinator::Added(before) => self.added(before),
+            FromCoordinator::Noted(count) => {
+                self.noted(count);
+                Ok(())
+            }
         }
     }
 
@@ -107,6 +115,9 @@ impl<V: View> Peer<V> {
         let is_seen = self.weak().is_released() && self.sequential().is_confirmed();
         if self.synchronisation.owed.is_empty() || !is_seen {
             return;
+        }
+        if !canary::strikes(Canary::NoteLate) {
+            self.tell_receipts();
         }
         for owed in std::mem::take(&mut self.synchronisation.owed) {
             let written = self.weak().take_written();

@@ -8,6 +8,7 @@ pub(super) mod lines;
 pub(super) mod locks;
 pub(super) mod planted;
 pub(super) mod progress;
+pub(super) mod receipts;
 pub(super) mod refusals;
 pub(super) mod results;
 pub(super) mod values;

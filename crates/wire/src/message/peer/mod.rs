@@ -6,6 +6,7 @@
 //! order, and `Interval`s make up for it.
 
 mod apart;
+mod receipts;
 mod sequential;
 mod synchronisation;
 mod weak;
@@ -19,6 +20,7 @@ use crate::diff::Diffs;
 use crate::frame::Message;
 use crate::ids::{Interval, PAGE_BYTES, PageBytes, PageNumber, Rank};
 pub use apart::Apart;
+pub use receipts::{Order, Orders, RECEIPTS_MAX, Receipt, Received};
 pub use sequential::{Content, Grant, SequentialMessage, Want};
 pub use synchronisation::{Arrive, FromCoordinator, Release, ToCoordinator};
 pub use weak::{Changes, Home, Subscription, WeakArrival, WeakMessage, WeakRelease, Written};

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{PageRun, WeakArrival, WeakRelease};
+use super::{PageRun, Receipt, WeakArrival, WeakRelease};
 use crate::ids::{Interval, SyncId};
 use crate::message::recovery_line::{Boundary, Cut};
 
@@ -44,6 +44,10 @@ pub enum ToCoordinator {
         /// What to add, modulo 2⁶⁴.
         value: u64,
     },
+    /// The sender's workers have received this, one thing after the other.
+    Note(Vec<Receipt>),
+    /// The sender waits until so many receipts of this interval have been noted.
+    AwaitNoted(u32),
 }
 
 /// From the coordinator.
@@ -71,6 +75,8 @@ pub enum FromCoordinator {
     },
     /// What a counter was before the receiver's addition. Additions are replied to in order.
     Added(u64),
+    /// So many receipts of this interval have been noted: at least as many as the receiver waits for.
+    Noted(u32),
 }
 
 /// A station comes to a barrier.
@@ -95,6 +101,8 @@ pub struct Release {
     pub cut: Option<Cut>,
     /// What each rank brought, if anybody brought anything.
     pub brought: Vec<Option<Vec<u8>>>,
+    /// What was noted in the interval, as it came; one more than [`RECEIPTS_MAX`](super::RECEIPTS_MAX) if there was more.
+    pub receipts: Vec<Receipt>,
     /// Of weak pages.
     pub weak: WeakRelease,
 }
