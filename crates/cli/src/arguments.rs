@@ -25,6 +25,9 @@ Examples:
   plurix status --join 127.0.0.1:7700
   plurix top 127.0.0.1:7700
       what stations and teams do
+  plurix record jacobi --out trace
+  plurix replay trace --model sequential
+      a program's accesses, on another model; short for 'plurix run replay'
   plurix checkpoint list --dir heap
   plurix page-server --dir heap --restore 17
       the heap goes back to one of its checkpoints
@@ -63,6 +66,7 @@ pub(crate) enum Command {
     /// Show which activities wait, run, and have failed.
     Activities(activities::Options),
     /// Take, look at, move and remove checkpoints of a heap.
+    #[command(alias = "checkpoints")]
     Checkpoint(checkpoint::Options),
     /// Make a page server's directory of copies that are kept elsewhere.
     Restore(restore::Options),
@@ -74,7 +78,7 @@ pub(crate) enum Command {
     Witness(witness::Options),
     /// Compare models and checkpoints by runs on this machine, and write a report.
     Compare(compare::Options),
-    /// Record what the workers of a program do to shared memory; 'plurix run replay' does it again.
+    /// Record what the workers of a program do to shared memory.
     Record(record::Options),
     /// Estimate how fast a recorded program would be on many machines, and what deaths would cost it.
     Estimate(estimate::Options),
@@ -104,7 +108,11 @@ pub(crate) fn parse(
     arguments: impl IntoIterator<Item = OsString>,
 ) -> Result<(Command, Logging), ExitCode> {
     let grammar = grammar();
-    let arguments = programs::sort_out(&grammar, arguments.into_iter().collect());
+    let mut arguments: Vec<OsString> = arguments.into_iter().collect();
+    if arguments.get(1).is_some_and(|word| word == "replay") {
+        arguments.insert(1, "run".into());
+    }
+    let arguments = programs::sort_out(&grammar, arguments);
     let parsed = grammar.try_get_matches_from(arguments);
     let parsed = parsed.and_then(|matches| {
         let mut parsed = Arguments::from_arg_matches(&matches)?;

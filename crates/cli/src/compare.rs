@@ -5,17 +5,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
-use plurix_compare::{Cell, Estimated, Journal, Machine, Outcome, Plan, Program, write_page};
+use plurix_compare::{Cell, Estimated, Journal, Machine, Outcome, Plan, Study, write_page};
 use plurix_estimate::{Estimate, Speed};
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::checkpoint::{calendar, showing};
+use crate::units::parse_duration;
 use crate::{Exit, output, signals};
 
 const EXAMPLES: &str = "\
@@ -23,12 +24,10 @@ Examples:
   plurix compare quick --out report
       some minutes; report/report.html says what checkpoints cost on which model
   plurix compare paper --out report
-      half an hour or more; whoever interrupts it goes on with the same command
+      some 40 minutes; whoever interrupts it goes on with the same command
   plurix compare my.toml --out report --rounds 10
       a plan of one's own; 'plurix compare quick --show' prints one to begin with";
 
-/// Of what is killed in the middle, this share of its undisturbed time has passed.
-const DEATH_AT: f64 = 0.5;
 /// What prints a page without a window.
 const BROWSERS: [&str; 4] = ["chromium", "chromium-browser", "google-chrome", "chrome"];
 /// Longer than any program of a plan should take.
@@ -36,6 +35,8 @@ const RUN_MAX: &str = "--timeout=10min";
 /// What is estimated of recorded programs; the report says it in words.
 const CHECKPOINTS: u32 = 20;
 const DEATHS: u32 = 100;
+/// Between stations of one machine, a page that misses takes 6 µs (docs/measurements/teams.md), and a Unix socket carries about so much.
+const NEAR: [&str; 2] = ["--round-trip=6us", "--bandwidth=2GiB"];
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -188,7 +189,11 @@ fn machine() -> Machine {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     Machine {
         hardware: format!("{cores} × {model}, Linux {}", system.trim()),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        processors: cores,
+        version: match cfg!(debug_assertions) {
+            true => format!("{}, built with assertions", env!("CARGO_PKG_VERSION")),
+            false => env!("CARGO_PKG_VERSION").to_owned(),
+        },
         date: calendar::date(now.unwrap_or_default()),
     }
 }
@@ -224,29 +229,48 @@ impl Runner {
         journal: &mut Journal,
         told: &mut dyn FnMut(u64, u64),
     ) -> anyhow::Result<bool> {
-        let all = u64::from(plan.rounds) * plan.cells().len() as u64;
+        let all = u64::from(plan.rounds) * plan.round(0).len() as u64;
         let mut done = 0;
         for round in 0..plan.rounds {
-            // Whoever is disturbed must know how long it takes undisturbed.
-            let (disturbed, quiet): (Vec<_>, Vec<_>) = plan
-                .round(round)
-                .into_iter()
-                .partition(|it| it.is_disturbed);
-            for cell in quiet.iter().chain(&disturbed) {
-                if !journal.has(round, cell) {
-                    let death = undisturbed(journal, round, cell).mul_f64(DEATH_AT);
-                    let arguments = cell.arguments(death);
-                    let result = self.run(arguments.iter().map(String::as_str).chain([RUN_MAX]))?;
+            for cell in &plan.round(round) {
+                if journal.find(round, cell).is_none() {
+                    let outcome = self.run_cell(plan, journal, round, cell)?;
                     if self.is_stopped.load(Ordering::Acquire) {
                         return Ok(false);
                     }
-                    journal.push(Outcome::of(round, cell, &arguments, result))?;
+                    journal.push(outcome)?;
                 }
                 done += 1;
                 told(done, all);
             }
         }
         Ok(true)
+    }
+
+    fn run_cell(
+        &self,
+        plan: &Plan,
+        journal: &Journal,
+        round: u32,
+        cell: &Cell,
+    ) -> anyhow::Result<Outcome> {
+        let undisturbed = journal.find(round, &cell.undisturbed());
+        let mut arguments =
+            cell.arguments(undisturbed.map_or(0.0, |it| it.work_s), plan.seed, round);
+        let expected = journal.checksum(&cell.program);
+        arguments.extend(expected.map(|_| "--no-verify".to_owned()));
+        let every = cell
+            .checkpoints
+            .as_ref()
+            .and_then(|it| parse_duration(&it.every).ok());
+        let outcome = Outcome::new(
+            round,
+            cell,
+            every.unwrap_or_default().as_secs_f64(),
+            &arguments,
+        );
+        let result = self.run(arguments.iter().map(String::as_str).chain([RUN_MAX]))?;
+        Ok(outcome.with(result, expected))
     }
 
     /// Records each program with as many workers as the plan says, and plays it with other ways to take checkpoints.
@@ -262,22 +286,19 @@ impl Runner {
             return serde_json::from_slice(&found)
                 .with_context(|| format!("cannot use {}", file.display()));
         }
-        let programs = plan.programs.iter();
-        let wanted =
-            programs.flat_map(|program| plan.estimate.iter().map(move |it| (program, *it)));
-        let wanted: Vec<_> = wanted.collect();
+        let wanted: Vec<_> = plan.studies.iter().flat_map(to_estimate).collect();
         let mut found = Vec::new();
-        for (done, (program, workers)) in wanted.iter().enumerate() {
+        for (done, (case, arguments)) in wanted.iter().enumerate() {
             told(done as u64, wanted.len() as u64);
-            let estimated = self.estimate(program, *workers)?;
+            let estimated = self.estimate(case, arguments)?;
             if self.is_stopped.load(Ordering::Acquire) {
                 return Ok(found);
             }
             match estimated {
                 Ok(estimated) => found.push(estimated),
                 Err(why) => output::note(format_args!(
-                    "{} is not estimated with {workers} stations: {why}",
-                    program.name
+                    "{} is not estimated with {} stations: {why}",
+                    case.program, case.stations
                 )),
             }
         }
@@ -288,14 +309,14 @@ impl Runner {
     /// Records a program and estimates what it would do, by commands of their own: so an interruption ends them at once.
     fn estimate(
         &self,
-        program: &Program,
-        workers: u16,
+        wanted: &Estimated,
+        arguments: &str,
     ) -> anyhow::Result<Result<Estimated, String>> {
         let directory = tempfile::tempdir()?;
         let trace = directory.path().join("trace");
         let out = format!("--out={}", trace.display());
-        let count = format!("--workers={workers}");
-        let what = std::iter::once(&*program.name).chain(program.arguments.split_whitespace());
+        let count = format!("--workers={}", wanted.stations);
+        let what = std::iter::once(&*wanted.program).chain(arguments.split_whitespace());
         let record = ["record", &out, "--json"].into_iter().chain(what);
         if let Err(why) = self.run(record.chain([&*count]))? {
             return Ok(Err(why));
@@ -303,15 +324,16 @@ impl Runner {
         let checkpoints = format!("--checkpoints={CHECKPOINTS}");
         let deaths = format!("--deaths={DEATHS}");
         let trace = trace.to_string_lossy();
-        let found = self.run(["estimate", &trace, &checkpoints, &deaths, "--json"])?;
+        let network = NEAR.into_iter().filter(|_| wanted.is_near);
+        let estimate = ["estimate", &trace, &checkpoints, &deaths, "--json"];
+        let found = self.run(estimate.into_iter().chain(network))?;
         let found = found.and_then(|found| {
             serde_json::from_value::<Found>(found).map_err(|error| error.to_string())
         });
         Ok(found.map(|found| Estimated {
-            program: program.name.clone(),
-            stations: workers,
             speeds: found.speeds,
             estimates: found.estimates,
+            ..wanted.clone()
         }))
     }
 
@@ -359,14 +381,25 @@ struct Found {
     estimates: Vec<Estimate>,
 }
 
-/// How long the same took in this round without a death.
-fn undisturbed(journal: &Journal, round: u32, cell: &Cell) -> Duration {
-    let same = Cell {
-        is_disturbed: false,
-        ..cell.clone()
-    };
-    let name = same.name();
-    let mut outcomes = journal.outcomes().iter();
-    let found = outcomes.find(|it| it.round == round && it.cell == name);
-    Duration::from_secs_f64(found.map_or(0.0, |it| it.work_s))
+/// What is to be estimated of a study, without its figures, and the program's arguments: as many stations as it says, and as
+/// many as it really runs, to check the others by.
+fn to_estimate(study: &Study) -> Vec<(Estimated, &str)> {
+    let real = study.stations.iter().filter(|_| !study.estimate.is_empty());
+    let real = real.filter_map(|count| u16::try_from(*count).ok().filter(|count| *count > 1));
+    let far = study.estimate.iter().map(|count| (*count, false));
+    let mut all = Vec::new();
+    for (stations, is_near) in real.map(|count| (count, true)).chain(far) {
+        all.extend(study.programs.iter().map(|program| {
+            let estimated = Estimated {
+                study: study.name.clone(),
+                program: program.name.clone(),
+                stations,
+                is_near,
+                speeds: Vec::new(),
+                estimates: Vec::new(),
+            };
+            (estimated, program.arguments.as_str())
+        }));
+    }
+    all
 }

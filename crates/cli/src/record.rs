@@ -18,7 +18,7 @@ use crate::{Exit, INTERRUPTED, Usage, output, signals};
 const EXAMPLES: &str = "\
 Examples:
   plurix record jacobi --side 500 --workers 4 --out trace
-  plurix run replay trace --stations 4 --model sequential --checkpoint log
+  plurix replay trace --stations 4 --model sequential --checkpoint log
       the same accesses again, without the program
   plurix estimate trace
       how fast it would be on as many machines as it had workers, and what deaths would cost

@@ -47,6 +47,15 @@ fn a_comparison_that_was_interrupted_goes_on_and_ends_in_a_report() {
     }
     let table = fs::read_to_string(out.join("runs.csv")).unwrap();
     assert_eq!(table.lines().count(), 17);
+    // One run has computed what all must find.
+    assert_eq!(table.matches("--no-verify").count(), 15);
+    for line in fs::read_to_string(out.join("runs.jsonl")).unwrap().lines() {
+        let run: serde_json::Value = serde_json::from_str(line).unwrap();
+        assert!(
+            run["station_memory_bytes"].as_u64() > Some(1 << 20),
+            "{run}"
+        );
+    }
 
     let other = output(&format!("compare quick --out {}", out.display()));
     assert_fails(&other, 1, &["another plan's runs"]);

@@ -29,7 +29,7 @@ fn a_recorded_program_is_played_on_any_model_and_survives_a_death() {
             "--stations 2 --workers 2 --model transactional --kill 1@20ms",
             "--stations 4 --model weak --every 20ms --kill 2@60ms",
         ] {
-            let ran = json(&format!("run replay {trace} {team} --json"));
+            let ran = json(&format!("replay {trace} {team} --json"));
             assert_eq!(ran["verified"], true, "{program} {team}: {ran}");
             assert_eq!(ran["facts"]["events"], told["events"]);
         }

@@ -1,19 +1,22 @@
-//! One combination of all that is compared.
-
-use std::time::Duration;
+//! One combination of all that is compared, and the command that runs it.
 
 use crate::plan::Program;
+use crate::random::Random;
 
 /// Transactional memory whose commits leave their bytes with the station that wrote them, and when that hands them over.
 const INVALIDATE: [(&str, &str); 2] = [
     ("invalidate", "induced"),
     ("invalidate-independent", "independent"),
 ];
-
-/// Checkpoints for which nobody waits, and stations that keep what their workers store from one to the next.
-const LOGGING: &str = "logging";
-/// The models for which there is that.
-const LOGGING_MODELS: [&str; 3] = ["weak", "sequential", "tso"];
+/// Checkpoints for which nobody waits, with one more option.
+const VARIANTS: [(&str, &str); 2] = [("logging", "--logging"), ("snooping", "--snoop=multicast")];
+/// The models whose stations pass pages to each other: only they have these variants, and units.
+const PAGE_MODELS: [&str; 3] = ["weak", "sequential", "tso"];
+/// Of what is killed once, this share of its undisturbed time has passed.
+const DEATH_AT: f64 = 0.5;
+/// Deaths that come again and again go on for so many times the undisturbed time, and are no more than so many.
+const DEATHS_FOR: f64 = 10.0;
+const DEATHS_MAX: usize = 500;
 
 /// How checkpoints are taken, and how often.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,74 +27,91 @@ pub struct Checkpoints {
     pub every: String,
 }
 
+/// What goes wrong in a run.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Faults {
+    /// Nothing.
+    None,
+    /// A station is killed in the middle.
+    One,
+    /// A station is killed somewhere in each period of so many seconds.
+    Each(f64),
+}
+
 /// See the module's text.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Cell {
+    /// The name of its study.
+    pub study: String,
     /// What is run.
     pub program: Program,
     /// On which model.
     pub model: String,
     /// On how many stations.
     pub stations: u32,
+    /// What a page fault fetches, unless the program says that.
+    pub unit_kib: Option<u32>,
     /// With these checkpoints, or none.
     pub checkpoints: Option<Checkpoints>,
-    /// A station is killed in the middle.
-    pub is_disturbed: bool,
+    /// With these deaths.
+    pub faults: Faults,
+}
+
+fn look_up(table: &[(&str, &'static str)], name: &str) -> Option<&'static str> {
+    let found = table.iter().find(|(known, _)| *known == name);
+    found.map(|(_, meaning)| *meaning)
 }
 
 impl Cell {
-    /// Whether there is such a thing: where bytes stay with stations, the log has none to make checkpoints of; and transactions
-    /// take nobody back, so that stations need no log.
+    /// Whether there is such a thing. Where bytes stay with stations, the log has none to make checkpoints of; and a program
+    /// that begins anew after each of many deaths never ends.
     pub(crate) fn is_possible(&self) -> bool {
-        let is_logging = |it: &Checkpoints| it.strategy == LOGGING;
-        if self.checkpoints.as_ref().is_some_and(is_logging)
-            && !LOGGING_MODELS.contains(&self.model.as_str())
-        {
-            return false;
-        }
-        let of_log = |it: &Checkpoints| matches!(it.strategy.as_str(), "log" | "independent");
-        self.station_checkpoints().is_none() || !self.checkpoints.as_ref().is_some_and(of_log)
+        let has_pages = PAGE_MODELS.contains(&self.model.as_str());
+        let has_checkpoints = match self.checkpoints.as_ref().map(|it| it.strategy.as_str()) {
+            None => !matches!(self.faults, Faults::Each(_)),
+            Some("log" | "independent") => look_up(&INVALIDATE, &self.model).is_none(),
+            Some(strategy) => has_pages || look_up(&VARIANTS, strategy).is_none(),
+        };
+        has_checkpoints && (has_pages || self.unit_kib.is_none())
     }
 
-    fn station_checkpoints(&self) -> Option<&'static str> {
-        let mut known = INVALIDATE.iter();
-        known
-            .find(|(model, _)| *model == self.model)
-            .map(|(_, when)| *when)
+    /// The same without deaths.
+    #[must_use]
+    pub fn undisturbed(&self) -> Self {
+        Self {
+            faults: Faults::None,
+            ..self.clone()
+        }
     }
 
     /// A name that no other cell of a plan has.
     #[must_use]
     pub fn name(&self) -> String {
-        let disturbed = if self.is_disturbed {
-            " with a death"
-        } else {
-            ""
-        };
         let Program { name, arguments } = &self.program;
-        format!(
-            "{name} {arguments}, {}, {} stations, {}{disturbed}",
-            self.model,
-            self.stations,
-            self.checkpoints_name()
-        )
-    }
-
-    /// How checkpoints are taken, in a few words.
-    #[must_use]
-    pub fn checkpoints_name(&self) -> String {
-        match &self.checkpoints {
-            None => "none".to_owned(),
-            Some(Checkpoints { strategy, every }) => format!("{strategy} each {every}"),
+        let mut parts = vec![
+            format!("{name} {arguments}").trim_end().to_owned(),
+            self.model.clone(),
+            format!("{} stations", self.stations),
+        ];
+        parts.extend(self.unit_kib.map(|unit| format!("units of {unit} KiB")));
+        let checkpoints = self.checkpoints.iter();
+        parts.extend(checkpoints.map(|it| format!("{} each {}", it.strategy, it.every)));
+        match self.faults {
+            Faults::None => {}
+            Faults::One => parts.push("a death".to_owned()),
+            Faults::Each(seconds) => parts.push(format!("a death each {seconds} s")),
         }
+        parts.extend((!self.study.is_empty()).then(|| format!("study {}", self.study)));
+        parts.join(", ")
     }
 
-    /// The arguments for `plurix`; a station dies after `death`, if one is to.
+    /// The arguments for `plurix`, if the run takes `undisturbed_s` seconds without deaths. In one round of a plan with this
+    /// seed, deaths that come again and again come at the same times in all cells.
     #[must_use]
-    pub fn arguments(&self, death: Duration) -> Vec<String> {
+    pub fn arguments(&self, undisturbed_s: f64, seed: u64, round: u32) -> Vec<String> {
         let mut arguments = vec!["run".to_owned(), self.program.name.clone()];
         arguments.extend(self.program.arguments.split_whitespace().map(str::to_owned));
-        let station_checkpoints = self.station_checkpoints();
+        let station_checkpoints = look_up(&INVALIDATE, &self.model);
         if let Some(when) = station_checkpoints {
             arguments.push("--model=transactional".to_owned());
             arguments.push("--coherence=invalidate".to_owned());
@@ -100,23 +120,37 @@ impl Cell {
             arguments.push(format!("--model={}", self.model));
         }
         arguments.push(format!("--stations={}", self.stations));
+        arguments.extend(self.unit_kib.map(|unit| format!("--unit={unit}")));
         match &self.checkpoints {
             // It cannot do without any.
             None if station_checkpoints.is_some() => arguments.push("--every=60min".to_owned()),
             None => arguments.push("--checkpoint=none".to_owned()),
-            Some(Checkpoints { strategy, every }) if strategy == LOGGING => {
-                arguments.push("--logging".to_owned());
-                arguments.push(format!("--every={every}"));
-            }
             Some(Checkpoints { strategy, every }) => {
-                arguments.push(format!("--checkpoint={strategy}"));
+                let variant = look_up(&VARIANTS, strategy).map(str::to_owned);
+                arguments.push(variant.unwrap_or_else(|| format!("--checkpoint={strategy}")));
                 arguments.push(format!("--every={every}"));
             }
         }
-        if self.is_disturbed {
-            arguments.push(format!("--kill=1@{}ms", death.as_millis().max(1)));
+        let deaths = self.deaths(undisturbed_s, Random::new(seed, round));
+        for (station, at_s) in (1..=self.stations).cycle().zip(deaths) {
+            arguments.push(format!("--kill={station}@{:.0}ms", (1e3 * at_s).max(1.0)));
         }
         arguments.push("--json".to_owned());
         arguments
+    }
+
+    /// When stations die, in seconds.
+    fn deaths(&self, undisturbed_s: f64, mut random: Random) -> Vec<f64> {
+        match self.faults {
+            Faults::None => Vec::new(),
+            Faults::One => vec![DEATH_AT * undisturbed_s],
+            Faults::Each(period) => {
+                let count = (DEATHS_FOR * undisturbed_s / period).ceil() as usize;
+                let periods = 0..count.clamp(1, DEATHS_MAX);
+                periods
+                    .map(|at| (at as f64 + random.fraction()) * period)
+                    .collect()
+            }
+        }
     }
 }

@@ -1,35 +1,22 @@
-//! What was estimated from recorded programs: how fast they would be on more machines, and what ways to take checkpoints that
-//! are not built would cost.
+//! What was estimated from recorded programs: how fast they would be on more machines, and what other ways to take
+//! checkpoints would cost there.
 
-use plurix_estimate::{Estimate, Speed, Strategy};
+use plurix_estimate::{Estimate, Speed};
 use serde::{Deserialize, Serialize};
 
 /// A program that was recorded with so many workers, each of which counts as a station.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Estimated {
-    /// Its name.
+    /// The name of its study.
+    pub study: String,
+    /// Its own.
     pub program: String,
     /// How many there were.
     pub stations: u16,
+    /// They are taken to be on this machine, so that real runs can be held against it. Else each has a machine of its own.
+    pub is_near: bool,
     /// How fast it would be, on each kind of memory.
     pub speeds: Vec<Speed>,
     /// For each way to take checkpoints.
     pub estimates: Vec<Estimate>,
-}
-
-/// Whether checkpoints that nobody coordinates are of use, in a sentence.
-pub(crate) fn spoilt(estimated: &[Estimated]) -> String {
-    let independent = estimated.iter().flat_map(|it| &it.estimates);
-    let independent = independent.filter(|it| it.strategy == Strategy::Independent);
-    let spoilt = independent.filter(|it| it.to_the_beginning > 0.5).count();
-    let all = estimated.len();
-    match spoilt {
-        0 => format!(
-            "In none of {all} cases does a death spoil so many independent checkpoints that stations begin anew."
-        ),
-        _ => format!(
-            "In {spoilt} of {all} cases most deaths spoil all independent checkpoints of some station, which begins anew: \
-             the domino effect."
-        ),
-    }
 }

@@ -7,7 +7,8 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::cell::Cell;
+use crate::cell::{Cell, Faults};
+use crate::plan::Program;
 
 /// Why outcomes cannot be kept.
 #[derive(Debug, thiserror::Error)]
@@ -17,7 +18,7 @@ pub enum JournalError {
     #[error("the outcomes of the runs cannot be kept: {0}")]
     File(#[from] std::io::Error),
     /// Somebody has changed it.
-    #[error("line {0} of the outcomes is none")]
+    #[error("line {0} of the outcomes is none, or of another version; give another directory")]
     Malformed(usize),
     /// For a spreadsheet.
     #[error("the table cannot be written: {0}")]
@@ -32,83 +33,132 @@ pub enum JournalError {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "parquet", derive(parquet_derive::ParquetRecordWriter))]
 pub struct Outcome {
+    /// The name of its study.
+    pub study: String,
     /// In which round, from 0.
     pub round: u32,
     /// The name of its [`Cell`].
     pub cell: String,
     /// The program,
     pub program: String,
-    /// the model,
+    /// with these arguments.
+    pub arguments: String,
+    /// The model.
     pub model: String,
-    /// how many stations there were,
+    /// How many stations there were.
     pub stations: u32,
-    /// how checkpoints were taken,
-    pub checkpoints: String,
-    /// and whether a station was killed.
+    /// What a page fault fetched; zero if the program has said that.
+    pub unit_kib: u32,
+    /// How checkpoints were taken, or `none`,
+    pub strategy: String,
+    /// and how often, as the plan says it
+    pub every: String,
+    /// and as a number, if that is a time.
+    pub every_s: f64,
+    /// Whether stations were killed,
     pub is_disturbed: bool,
+    /// one in each period of this length, unless it was one alone.
+    pub between_deaths_s: f64,
+    /// How many died.
+    pub deaths: u64,
     /// From the end of its setup to its result.
     pub work_s: f64,
     /// Bytes that stations sent to each other and to the page server for the team.
     pub bytes_sent: u64,
     /// Messages, likewise.
     pub messages: u64,
-    /// Checkpoints taken,
+    /// Recovery lines of the team; where it has none, checkpoints of the page server.
     pub checkpoints_taken: u64,
-    /// and what was written for them.
+    /// What the page server wrote for its checkpoints.
     pub checkpoint_bytes: u64,
-    /// From the death to the successor being a member.
+    /// Pages in recovery lines,
+    pub line_pages: u64,
+    /// and those of them that the page server had heard pass.
+    pub snooped_pages: u64,
+    /// The most resident memory that the process of any station had,
+    pub station_memory_bytes: u64,
+    /// and that of the page server.
+    pub server_memory_bytes: u64,
+    /// From a death to the successor being a member.
     pub recovery_ms: f64,
     /// How often somebody went back to a recovery line, or ran something again.
     pub repeated: u64,
+    /// Of what the program has found, if it tells one.
+    pub checksum: String,
     /// Why it does not count: it failed, or found something else than the program must.
     pub failure: Option<String>,
     /// To run it again.
     pub command: String,
 }
 
+/// The strategy of a run without checkpoints.
+pub(crate) const NONE: &str = "none";
+
 impl Outcome {
-    /// Of a run that printed `result`, or failed.
+    /// Of a run that is about to be made with these arguments, and has checkpoints each so many seconds.
     #[must_use]
-    pub fn of(
-        round: u32,
-        cell: &Cell,
-        arguments: &[String],
-        result: Result<Value, String>,
-    ) -> Self {
-        let mut outcome = Self {
+    pub fn new(round: u32, cell: &Cell, every_s: f64, arguments: &[String]) -> Self {
+        let checkpoints = cell.checkpoints.as_ref();
+        Self {
+            study: cell.study.clone(),
             round,
             cell: cell.name(),
             program: cell.program.name.clone(),
+            arguments: cell.program.arguments.clone(),
             model: cell.model.clone(),
             stations: cell.stations,
-            checkpoints: cell.checkpoints_name(),
-            is_disturbed: cell.is_disturbed,
+            unit_kib: cell.unit_kib.unwrap_or(0),
+            strategy: checkpoints.map_or(NONE, |it| &it.strategy).to_owned(),
+            every: checkpoints.map_or("", |it| &it.every).to_owned(),
+            every_s,
+            is_disturbed: cell.faults != Faults::None,
+            between_deaths_s: match cell.faults {
+                Faults::Each(seconds) => seconds,
+                Faults::None | Faults::One => 0.0,
+            },
             command: format!("plurix {}", arguments.join(" ")),
             ..Self::default()
-        };
+        }
+    }
+
+    /// The run has printed `result`, or failed. If a checksum is `expected`, it must have found that.
+    #[must_use]
+    pub fn with(mut self, result: Result<Value, String>, expected: Option<&str>) -> Self {
         let result = match result {
             Ok(result) => result,
             Err(why) => {
-                outcome.failure = Some(why);
-                return outcome;
+                self.failure = Some(why);
+                return self;
             }
         };
-        let fact = |name: &str| result["facts"][name].as_u64().unwrap_or(0);
-        let deaths = result["deaths"].as_array().map_or(0, Vec::len);
-        outcome.work_s = result["work_s"].as_f64().unwrap_or(0.0);
-        (outcome.bytes_sent, outcome.messages) = (fact("bytes"), fact("messages"));
-        outcome.checkpoints_taken = result["checkpoints"]["taken"].as_u64().unwrap_or(0);
-        outcome.checkpoint_bytes = result["checkpoints"]["bytes_written"].as_u64().unwrap_or(0);
-        outcome.recovery_ms = result["recovery"]["p50_ms"].as_f64().unwrap_or(0.0);
-        outcome.repeated = fact("team restarts") + fact("run again");
-        outcome.failure = match result["verified"] == true {
+        let number = |group: &str, name: &str| result[group][name].as_u64().unwrap_or(0);
+        let fact = |name| number("facts", name);
+        self.deaths = result["deaths"].as_array().map_or(0, Vec::len) as u64;
+        self.work_s = result["work_s"].as_f64().unwrap_or(0.0);
+        (self.bytes_sent, self.messages) = (fact("bytes"), fact("messages"));
+        self.checkpoints_taken = match fact("recovery lines") {
+            0 => number("checkpoints", "taken"),
+            lines => lines,
+        };
+        self.checkpoint_bytes = number("checkpoints", "bytes_written");
+        (self.line_pages, self.snooped_pages) = (fact("pages in lines"), fact("snooped"));
+        self.station_memory_bytes = number("memory", "station_bytes");
+        self.server_memory_bytes = number("memory", "server_bytes");
+        self.recovery_ms = result["recovery"]["p50_ms"].as_f64().unwrap_or(0.0);
+        self.repeated = fact("team restarts") + fact("run again");
+        self.checksum = result["facts"]["checksum"]
+            .as_str()
+            .unwrap_or("")
+            .to_owned();
+        let is_right = result["verified"] == true && expected.is_none_or(|it| it == self.checksum);
+        self.failure = match is_right {
             false => Some("it found something else than it must".to_owned()),
-            true if cell.is_disturbed && deaths == 0 => {
+            true if self.is_disturbed && self.deaths == 0 => {
                 Some("it was over before the station was to die".to_owned())
             }
             true => None,
         };
-        outcome
+        self
     }
 }
 
@@ -162,12 +212,21 @@ impl Journal {
         &self.outcomes
     }
 
-    /// Whether this cell was run in this round.
+    /// What came of this cell in this round, if it was run.
     #[must_use]
-    pub fn has(&self, round: u32, cell: &Cell) -> bool {
+    pub fn find(&self, round: u32, cell: &Cell) -> Option<&Outcome> {
         let name = cell.name();
         let mut outcomes = self.outcomes.iter();
-        outcomes.any(|outcome| outcome.round == round && outcome.cell == name)
+        outcomes.find(|outcome| outcome.round == round && outcome.cell == name)
+    }
+
+    /// What a program must find, if a run has found that and was verified: later runs need not compute it by themselves.
+    #[must_use]
+    pub fn checksum(&self, program: &Program) -> Option<&str> {
+        let mut right = self.outcomes.iter().filter(|it| it.failure.is_none());
+        let first =
+            right.find(|it| it.program == program.name && it.arguments == program.arguments)?;
+        Some(first.checksum.as_str()).filter(|checksum| !checksum.is_empty())
     }
 
     /// Writes all of them as a table: a row for each run, with the names of the fields at the top.

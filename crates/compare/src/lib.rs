@@ -6,24 +6,22 @@
 //!   plan.toml ─► Plan ─► Cell, Cell, … in random order, block by block ─► command lines
 //!                                                                            │ the caller runs them
 //!   report.html, runs.csv ◄─ Report ◄─ questions ◄─ Journal ◄─ Outcome ◄─────┘
-//!                               └─ Estimated: what was recorded, with checkpoints that are not built
+//!                               └─ Estimated: what was recorded, played on many stations
 //! ```
 //!
 //! All numbers and sentences of a report are computed from the outcomes. A run that failed is in it as failed.
 
 mod cell;
 mod estimated;
-mod findings;
 mod journal;
-mod page;
 mod plan;
-mod plot;
-mod published;
 mod questions;
+mod random;
+mod report;
 pub mod statistics;
 
-pub use cell::{Cell, Checkpoints};
+pub use cell::{Cell, Checkpoints, Faults};
 pub use estimated::Estimated;
 pub use journal::{Journal, JournalError, Outcome};
-pub use page::{Machine, write_page};
-pub use plan::{Plan, PlanError, Program};
+pub use plan::{Plan, PlanError, Program, Study};
+pub use report::{Machine, write_page};

@@ -4,7 +4,8 @@ use std::str::FromStr;
 
 use serde::Deserialize;
 
-use crate::cell::{Cell, Checkpoints};
+use crate::cell::{Cell, Checkpoints, Faults};
+use crate::random::Random;
 
 /// Why a plan cannot be carried out.
 #[derive(Debug, thiserror::Error)]
@@ -16,10 +17,12 @@ pub enum PlanError {
     /// Something must be there.
     #[error("the plan names no {0}")]
     Empty(&'static str),
+    /// Deaths must have time between them.
+    #[error("seconds_between_deaths is {0}; let it be from 0.01 to 86400")]
+    Between(f64),
 }
 
-/// See the module's text. Names of models and checkpoints are those of `plurix run`; beside them, `invalidate` is the
-/// transactional model with `--coherence invalidate`, `logging` are checkpoints with `--logging`, and `invalidate-independent` the same with `--station-checkpoints independent`.
+/// See the module's text. In the file each study is a table `[[study]]`; the fields of a single one may stand at the top.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Plan {
@@ -27,24 +30,45 @@ pub struct Plan {
     pub title: String,
     /// How often everything is run.
     pub rounds: u32,
-    /// Decides the order of the runs.
+    /// Decides the order of the runs, and when stations die.
     #[serde(default)]
     pub seed: u64,
+    /// What is run in each round.
+    #[serde(rename = "study")]
+    pub studies: Vec<Study>,
+}
+
+/// All combinations of some programs and settings. Runs are compared within their study; several of one name are one.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Study {
+    /// What the data call it.
+    #[serde(default)]
+    pub name: String,
     /// The programs.
     pub programs: Vec<Program>,
-    /// What stations see of each other's stores.
+    /// What stations see of each other's stores, as `--model` has it. `invalidate` is the transactional model with `--coherence
+    /// invalidate`, and `invalidate-independent` the same with `--station-checkpoints independent`.
     pub models: Vec<String>,
     /// How many stations there are.
     pub stations: Vec<u32>,
-    /// How checkpoints are taken, beside none.
+    /// What one page fault fetches, in KiB; without any, what each program has chosen.
+    #[serde(default)]
+    pub units: Vec<u32>,
+    /// How checkpoints are taken, beside none, as `--checkpoint` has it. `logging` and `snooping` are those for which nobody waits,
+    /// with `--logging` and with `--snoop multicast`.
+    #[serde(default)]
     pub checkpoints: Vec<String>,
     /// How often.
+    #[serde(default)]
     pub every: Vec<String>,
-    /// Everything is run a second time, with a station killed in the middle.
+    /// Everything is run once more, with a station killed in the middle.
     #[serde(default)]
     pub deaths: bool,
+    /// Everything with checkpoints is run once more, with a station killed somewhere in each period of this length.
+    pub seconds_between_deaths: Option<f64>,
     /// Each program is also recorded with so many workers, if it can be. From that it is estimated how fast it would be on as
-    /// many stations, and what ways to take checkpoints that are not built would cost.
+    /// many stations, and what other ways to take checkpoints would cost there.
     #[serde(default)]
     pub estimate: Vec<u16>,
 }
@@ -62,7 +86,7 @@ pub struct Program {
 
 /// A few minutes on two cores.
 const QUICK: &str = include_str!("../plans/quick.toml");
-/// Some hours.
+/// Some 40 minutes.
 const PAPER: &str = include_str!("../plans/paper.toml");
 
 impl Plan {
@@ -76,36 +100,55 @@ impl Plan {
         }
     }
 
-    /// Everything that is run in each round.
+    /// The cells of one round in the order in which they are run: another one in each, so that what changes on the machine
+    /// meanwhile hurts all alike. Those that are compared stay near each other: programs are shuffled, the models of each
+    /// program, and the cells of each model (split plots in randomised blocks: Yates, "Complex experiments", 1935).
     #[must_use]
-    pub fn cells(&self) -> Vec<Cell> {
-        let every = |strategy: &String| {
-            let of = |every: &String| Checkpoints {
-                strategy: strategy.clone(),
-                every: every.clone(),
-            };
-            self.every.iter().map(of).collect::<Vec<_>>()
-        };
-        let checkpoints = self.checkpoints.iter().flat_map(every).map(Some);
-        let checkpoints: Vec<_> = std::iter::once(None).chain(checkpoints).collect();
-        let deaths: &[bool] = if self.deaths {
-            &[false, true]
-        } else {
-            &[false]
-        };
+    pub fn round(&self, round: u32) -> Vec<Cell> {
+        let mut random = Random::new(self.seed, round);
+        let studies = self.studies.iter();
+        let programs = studies.flat_map(|it| it.programs.iter().map(move |program| (it, program)));
+        let mut all = Vec::new();
+        for (study, program) in random.shuffled(programs) {
+            for model in random.shuffled(&study.models) {
+                let mut cells = random.shuffled(study.cells(program, model));
+                // When a station dies depends on how long the same takes undisturbed.
+                cells.sort_by_key(|cell| cell.faults != Faults::None);
+                all.extend(cells);
+            }
+        }
+        all
+    }
+}
+
+impl Study {
+    /// Everything that is run of a program on a model.
+    fn cells(&self, program: &Program, model: &str) -> Vec<Cell> {
+        let mut checkpoints = vec![None];
+        for strategy in &self.checkpoints {
+            checkpoints.extend(self.every.iter().map(|every| {
+                let (strategy, every) = (strategy.clone(), every.clone());
+                Some(Checkpoints { strategy, every })
+            }));
+        }
+        let mut faults = vec![Faults::None];
+        faults.extend(self.deaths.then_some(Faults::One));
+        faults.extend(self.seconds_between_deaths.map(Faults::Each));
+        let mut units: Vec<_> = self.units.iter().copied().map(Some).collect();
+        units.extend(units.is_empty().then_some(None));
         let mut cells = Vec::new();
-        for program in &self.programs {
-            for model in &self.models {
-                for stations in &self.stations {
-                    for checkpoints in &checkpoints {
-                        cells.extend(deaths.iter().map(|is_disturbed| Cell {
-                            program: program.clone(),
-                            model: model.clone(),
-                            stations: *stations,
-                            checkpoints: checkpoints.clone(),
-                            is_disturbed: *is_disturbed,
-                        }));
-                    }
+        for &stations in &self.stations {
+            for &unit_kib in &units {
+                for checkpoints in &checkpoints {
+                    cells.extend(faults.iter().map(|&faults| Cell {
+                        study: self.name.clone(),
+                        program: program.clone(),
+                        model: model.to_owned(),
+                        stations,
+                        unit_kib,
+                        checkpoints: checkpoints.clone(),
+                        faults,
+                    }));
                 }
             }
         }
@@ -113,17 +156,23 @@ impl Plan {
         cells
     }
 
-    /// The cells of one round in the order in which they are run: another one in each, so that what changes on the
-    /// machine meanwhile hurts all alike (randomised complete blocks: Fisher, "The Design of Experiments", 1935).
-    #[must_use]
-    pub fn round(&self, round: u32) -> Vec<Cell> {
-        let mut cells = self.cells();
-        let mut state = self.seed ^ u64::from(round).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        for last in (1..cells.len()).rev() {
-            let draw = split_mix(&mut state) % (last as u64 + 1);
-            cells.swap(last, draw as usize);
+    fn check(&self) -> Result<(), PlanError> {
+        let lacks_interval = self.every.is_empty() && !self.checkpoints.is_empty();
+        let lists = [
+            ("program", self.programs.is_empty()),
+            ("model", self.models.is_empty()),
+            ("number of stations", self.stations.is_empty()),
+            ("interval for its checkpoints", lacks_interval),
+        ];
+        if let Some((what, _)) = lists.into_iter().find(|(_, is_empty)| *is_empty) {
+            return Err(PlanError::Empty(what));
         }
-        cells
+        match self.seconds_between_deaths {
+            Some(seconds) if !(0.01..=86_400.0).contains(&seconds) => {
+                Err(PlanError::Between(seconds))
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -131,43 +180,34 @@ impl FromStr for Plan {
     type Err = PlanError;
 
     fn from_str(text: &str) -> Result<Self, PlanError> {
-        let plan: Self = toml::from_str(text)?;
-        let lists = [
-            ("program", plan.programs.is_empty()),
-            ("model", plan.models.is_empty()),
-            ("number of stations", plan.stations.is_empty()),
-            ("round", plan.rounds == 0),
-            (
-                "interval for its checkpoints",
-                plan.every.is_empty() && !plan.checkpoints.is_empty(),
-            ),
-        ];
-        match lists.into_iter().find(|(_, is_empty)| *is_empty) {
-            Some((what, _)) => Err(PlanError::Empty(what)),
-            None => Ok(plan),
+        let mut top: toml::Table = text.parse()?;
+        if !top.contains_key("study") {
+            let is_of_plan = |(key, _): &(String, _)| ["title", "rounds", "seed"].contains(&&**key);
+            let study: toml::Table;
+            (top, study) = top.into_iter().partition(is_of_plan);
+            top.insert("study".to_owned(), vec![study].into());
         }
+        let plan: Self = top.try_into()?;
+        if plan.rounds == 0 || plan.studies.is_empty() {
+            let what = if plan.rounds == 0 { "round" } else { "study" };
+            return Err(PlanError::Empty(what));
+        }
+        plan.studies.iter().try_for_each(Study::check)?;
+        Ok(plan)
     }
-}
-
-/// Steele, Lea, Flood, "Fast splittable pseudorandom number generators", OOPSLA 2014.
-fn split_mix(state: &mut u64) -> u64 {
-    *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mut mixed = *state;
-    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn paper() -> &'static str {
+        Plan::built_in("paper").expect("it is")
+    }
+
     #[test]
     fn each_round_has_all_cells_in_an_order_of_its_own() {
-        let plan: Plan = Plan::built_in("quick")
-            .expect("it is")
-            .parse()
-            .expect("a plan");
+        let plan: Plan = paper().parse().expect("a plan");
         let [first, second] = [0, 1].map(|round| plan.round(round));
         assert_ne!(first, second);
         assert_eq!(first, plan.round(0));
@@ -179,15 +219,23 @@ mod tests {
         };
         assert_eq!(sorted(&first), sorted(&second));
         assert_eq!(sorted(&first).len(), first.len(), "names tell cells apart");
+        for (at, cell) in first.iter().enumerate() {
+            assert!(first[..=at].contains(&cell.undisturbed()), "{cell:?}");
+        }
     }
 
     #[test]
     fn a_plan_without_anything_to_run_is_refused() {
-        let text = Plan::built_in("paper").expect("it is");
-        assert!(text.parse::<Plan>().is_ok());
-        let none = text.replace("rounds = ", "rounds = 0 # ");
-        let error = none.parse::<Plan>().expect_err("there is nothing to do");
-        assert_eq!(error.to_string(), "the plan names no round");
+        let refusal = |from, to| {
+            let error = paper().replace(from, to).parse::<Plan>();
+            error.expect_err("it is no plan").to_string()
+        };
+        assert_eq!(
+            refusal("rounds = ", "rounds = 0 # "),
+            "the plan names no round"
+        );
+        assert!(refusal("deaths = 1.0", "deaths = 0.0").contains("from 0.01"));
+        assert!(refusal("units = ", "unit = ").contains("unknown field `unit`"));
         assert!("title = 3".parse::<Plan>().is_err());
     }
 }

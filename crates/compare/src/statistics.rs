@@ -1,5 +1,7 @@
 //! What a few measurements say of all that could have been made. Nothing is assumed of how they are distributed.
 
+use std::cmp::Ordering;
+
 /// The median of a sample, and between which values that of all measurements lies.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Estimate {
@@ -31,11 +33,26 @@ impl Estimate {
         })
     }
 
-    /// Whether another one is surely on one side of this: too few values say nothing for sure.
+    /// The same in another unit; `convert` must not fall.
     #[must_use]
-    pub fn is_apart_from(&self, other: &Self) -> bool {
-        let is_sure = self.confidence.min(other.confidence) >= 0.95;
-        is_sure && (self.high < other.low || other.high < self.low)
+    pub fn map(self, convert: impl Fn(f64) -> f64) -> Self {
+        let [median, low, high] = [self.median, self.low, self.high].map(convert);
+        Self {
+            median,
+            low,
+            high,
+            ..self
+        }
+    }
+
+    /// Whether the true median is surely above `value` or surely below it: too few values say nothing for sure.
+    #[must_use]
+    pub fn surely_against(&self, value: f64) -> Option<Ordering> {
+        match self.confidence >= 0.95 {
+            true if self.low > value => Some(Ordering::Greater),
+            true if self.high < value => Some(Ordering::Less),
+            _ => None,
+        }
     }
 }
 
@@ -124,9 +141,12 @@ mod tests {
         assert!(Estimate::of([]).is_none());
         let one = Estimate::of([4.0]).expect("there is one");
         assert_eq!((one.low, one.high, one.confidence), (4.0, 4.0, 0.0));
-        assert!(!one.is_apart_from(&Estimate::of([5.0]).expect("there is one")));
-        let other = Estimate::of(values.map(|value| value + 9.0)).expect("there are some");
-        assert!(estimate.is_apart_from(&other) && !estimate.is_apart_from(&estimate));
+        assert_eq!(one.surely_against(5.0), None);
+        let against = [1.5, 2.0, 9.5].map(|value| estimate.surely_against(value));
+        assert_eq!(
+            against,
+            [Some(Ordering::Greater), None, Some(Ordering::Less)]
+        );
     }
 
     /// By hand, from the formulas of the papers: a checkpoint of 5 minutes and a failure a day.

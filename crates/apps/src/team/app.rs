@@ -206,6 +206,7 @@ impl<P: TeamProgram> Activity for Seat<P> {
             team.spread = record.spreads != 0;
             team.logging = (record.logs != 0).then_some(LOG_BYTES);
             team.consistency = Some(record.model());
+            team.unit_bytes = record.unit_bytes();
             team.patience = PATIENCE;
             team.end_after = Some(END_AFTER);
             Ok((program, team))

@@ -13,6 +13,9 @@ pub struct TeamArguments {
     /// from barrier to barrier, and whoever is killed takes nobody back
     #[arg(long, value_name = "MODEL", default_value_t)]
     pub model: Consistency,
+    /// What one page fault fetches, in KiB: 4, 8, 16, 32 or 64. For weak and sequential memory [default: what the program has chosen]
+    #[arg(long, value_name = "KIB", value_parser = parse_unit)]
+    pub unit: Option<u8>,
     /// Stations keep what their workers have stored since the newest recovery line: when one of them is lost, only its workers compute
     /// again. For weak and sequential memory
     #[arg(long)]
@@ -22,11 +25,20 @@ pub struct TeamArguments {
     pub no_verify: bool,
 }
 
+fn parse_unit(text: &str) -> Result<u8, &'static str> {
+    let is_unit = |kib: &u8| kib.is_power_of_two() && (4..=64).contains(kib);
+    text.parse()
+        .ok()
+        .filter(is_unit)
+        .ok_or("a unit has 4, 8, 16, 32 or 64 KiB")
+}
+
 impl Default for TeamArguments {
     fn default() -> Self {
         Self {
             workers: 1,
             model: Consistency::default(),
+            unit: None,
             logging: false,
             no_verify: false,
         }

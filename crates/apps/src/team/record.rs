@@ -27,6 +27,8 @@ pub(super) struct Record {
     pub(super) workers: u64,
     /// Which of [`Consistency::ALL`].
     model: u64,
+    /// Of all regions; zero if the program says it.
+    unit_kib: u64,
     pub(super) progress: Ptr<u64>,
     pub(super) reports: Ptr<[StationReport]>,
     /// From one recovery line to the next, in nanoseconds; zero for none.
@@ -103,6 +105,7 @@ impl Record {
             stations: stations.into(),
             workers: arguments.workers.into(),
             model: arguments.model as u64,
+            unit_kib: arguments.unit.unwrap_or(0).into(),
             progress: tx.alloc(0)?,
             reports: tx.alloc_slice(stations.into())?,
             has_found: 0,
@@ -115,6 +118,11 @@ impl Record {
     pub(super) fn model(&self) -> Consistency {
         let model = Consistency::ALL.get(self.model as usize);
         model.copied().unwrap_or_default()
+    }
+
+    /// Their unit, unless the program says it.
+    pub(super) fn unit_bytes(&self) -> Option<usize> {
+        (self.unit_kib > 0).then_some((self.unit_kib as usize) << 10)
     }
 
     /// When the team takes recovery lines.

@@ -57,6 +57,15 @@ impl Process {
         Pid::from_child(&self.child).as_raw_nonzero().get()
     }
 
+    /// The most resident memory that it has had, in bytes; `None` if it has ended.
+    pub(super) fn peak_bytes(&self) -> Option<u64> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).ok()?;
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmHWM:"))?;
+        Some(line.trim_end_matches("kB").trim().parse::<u64>().ok()? << 10)
+    }
+
     /// Sends a signal. The process cannot be mistaken for another: it has not been waited for.
     pub(super) fn signal(&self, signal: Signal) {
         // One that has ended just now needs no signal.

@@ -44,6 +44,7 @@ pub(crate) struct Summary {
     /// As far as leaders could be asked before they died.
     pub(super) conflicts: u64,
     pub(super) checkpoints: Checkpoints,
+    pub(super) memory: Memory,
     pub(super) restarts: Restarts,
     /// How long it took from a death to the successor being a member.
     pub(super) recovery: Option<Spread>,
@@ -52,6 +53,31 @@ pub(crate) struct Summary {
     pub(super) kills_missed: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) chaos: Option<ChaosReport>,
+}
+
+/// The most resident memory that any process had which lived at the end. Workers of a program of its own are not among them.
+#[derive(Debug, Serialize)]
+pub(super) struct Memory {
+    station_bytes: u64,
+    server_bytes: u64,
+}
+
+impl Memory {
+    /// To be asked before the processes end.
+    pub(super) fn of(run: &Supervisor) -> Self {
+        let most = |of_servers| {
+            let slots = run
+                .slots
+                .iter()
+                .filter(|(who, _)| who.is_server() == of_servers);
+            let peaks = slots.filter_map(|(_, slot)| slot.process.as_ref()?.peak_bytes());
+            peaks.max().unwrap_or(0)
+        };
+        Self {
+            station_bytes: most(false),
+            server_bytes: most(true),
+        }
+    }
 }
 
 /// How often processes were started again.
@@ -64,7 +90,7 @@ pub(super) struct Restarts {
 
 impl Summary {
     /// What `run` has come to, `wall` after it was begun.
-    pub(super) fn new(run: &Supervisor, report: Report, wall: Duration) -> Self {
+    pub(super) fn new(run: &Supervisor, report: Report, wall: Duration, memory: Memory) -> Self {
         let Clock {
             begun,
             set_up,
@@ -99,6 +125,7 @@ impl Summary {
             },
             conflicts: run.tally.conflicts(),
             checkpoints: run.tally.checkpoints.clone(),
+            memory,
             restarts: Restarts {
                 server: servers.map(|who| run.tally.restarts(who)).sum(),
                 stations: stations.map(|who| run.tally.restarts(who)).collect(),

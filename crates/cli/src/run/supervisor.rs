@@ -27,7 +27,7 @@ use super::plan::{Plan, Who};
 use super::probe::Probe;
 use super::progress::View;
 use super::record::Record;
-use super::summary::Summary;
+use super::summary::{Memory, Summary};
 use super::tally::Tally;
 use crate::ready::ServerReady;
 use crate::units::show_duration;
@@ -136,13 +136,14 @@ impl Supervisor {
         let driven = self.drive(app);
         self.view.clear();
         let wall = self.clock.begun.elapsed();
+        let memory = Memory::of(&self);
         self.end();
         if !matches!(driven, Ok(Some(_))) {
             self.cut_short();
         }
         match driven? {
             Some(report) => {
-                let summary = Summary::new(&self, report, wall);
+                let summary = Summary::new(&self, report, wall, memory);
                 self.record
                     .write(summary.title(), Some(summary.to_string()));
                 Ok(Outcome::Finished(Box::new(summary)))

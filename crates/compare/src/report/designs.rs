@@ -1,0 +1,197 @@
+//! The same programs on all designs, without checkpoints: time, scaling, traffic, memory and granularity; and which design suits
+//! which program.
+
+use super::page::{Page, cell, list, number, percent, row};
+use super::plot::{Group, Plot};
+use crate::questions::{Figure, Runs, Study, TIME, ranked};
+use crate::statistics::Estimate;
+
+/// What is asked of the runs of a program on a model.
+type Question = fn(&Runs<'_, '_>) -> Option<Estimate>;
+
+const MB_SENT: Figure = |it| it.bytes_sent as f64 / 1e6;
+
+/// Each with its title, its unit, and whether its values are orders of magnitude apart.
+const QUESTIONS: [(&str, &str, bool, Question); 5] = [
+    ("running time", "seconds", true, |it| it.figure(TIME)),
+    ("speed-up", "times one station", false, speed_up),
+    ("bytes sent", "MB", true, |it| it.figure(MB_SENT)),
+    ("messages", "thousands", true, |it| {
+        it.figure(|it| it.messages as f64 / 1e3)
+    }),
+    ("memory of a station", "MB", false, |it| {
+        it.figure(|it| it.station_memory_bytes as f64 / 1e6)
+    }),
+];
+
+/// How many times as fast these are as one station.
+pub(super) fn speed_up(runs: &Runs<'_, '_>) -> Option<Estimate> {
+    let pairs = runs
+        .such(|it| it.stations > 1)
+        .against(|it| it.stations = 1);
+    pairs.ratio(|it| 1.0 / it.work_s)
+}
+
+pub(super) fn write(page: &mut Page, study: &Study<'_>) {
+    let (runs, stations) = study.plain().largest();
+    page.heading("How do the designs compare?");
+    page.paragraph(&format!(
+        "The same programs with the same sizes by {stations} stations, without checkpoints. Transactional memory is that of \
+         Plurix, sequential memory that of Kerrighed, weak memory that of Mome. Invalidate is transactional memory whose \
+         commits leave their bytes with the station."
+    ));
+    let models = runs.models();
+    page.figure(QUESTIONS.map(|(title, axis, is_logarithmic, question)| {
+        let group = |program: &str| -> Group {
+            let estimates = models
+                .iter()
+                .map(|it| question(&runs.program(program).model(it)));
+            (program.to_owned(), estimates.collect())
+        };
+        let groups: Vec<Group> = runs.programs().into_iter().map(group).collect();
+        let series = &models;
+        Plot {
+            title,
+            axis,
+            is_logarithmic,
+            series,
+        }
+        .dots(&groups)
+    }));
+    let names = QUESTIONS.map(|(title, unit, ..)| format!("{title}, {unit}"));
+    let mut head = vec!["program", "memory", "stations"];
+    head.extend(names.iter().map(String::as_str));
+    let mut rows = Vec::new();
+    for program in runs.programs() {
+        for model in &models {
+            let runs = study.plain().program(program).model(model);
+            // One station alone is in the speed-up.
+            for count in runs.values(|it| it.stations) {
+                let runs = runs.such(|it| it.stations == count);
+                let cells = QUESTIONS.map(|(.., question)| cell(question(&runs), number));
+                let row = row(&[program, model, &count.to_string()], cells);
+                rows.extend((count > 1 || stations == 1).then_some(row));
+            }
+        }
+    }
+    page.table(&head, rows);
+}
+
+/// How many times as long these take as with the smallest unit.
+pub(super) fn coarser(runs: &Runs<'_, '_>, smallest: u32) -> Option<Estimate> {
+    runs.against(|it| it.unit_kib = smallest).ratio(TIME)
+}
+
+/// The runs of a study that were given a unit.
+pub(super) fn with_units<'s, 'o>(study: &'s Study<'o>) -> Runs<'s, 'o> {
+    study
+        .undisturbed()
+        .such(|it| it.unit_kib > 0 && it.every.is_empty())
+        .largest()
+        .0
+}
+
+pub(super) fn write_granularity(page: &mut Page, study: &Study<'_>) {
+    let runs = with_units(study);
+    let units = runs.values(|it| it.unit_kib);
+    let [smallest, ref larger @ ..] = units[..] else {
+        return;
+    };
+    page.heading("Does the unit of coherence matter?");
+    page.paragraph(&format!(
+        "A larger unit fetches more with each page fault, and more of it belongs to others. Running time, against units of \
+         {smallest} KiB:"
+    ));
+    let names: Vec<String> = larger.iter().map(|kib| format!("{kib} KiB")).collect();
+    let series: Vec<&str> = names.iter().map(String::as_str).collect();
+    let estimates = |runs: Runs<'_, '_>| -> Vec<Option<Estimate>> {
+        larger
+            .iter()
+            .map(|kib| coarser(&runs.unit(*kib), smallest))
+            .collect()
+    };
+    page.figure(runs.models().into_iter().map(|title| {
+        let group = |it: &str| (it.to_owned(), estimates(runs.model(title).program(it)));
+        let groups: Vec<Group> = runs.programs().into_iter().map(group).collect();
+        let (axis, series) = ("times as long", &series);
+        Plot {
+            title,
+            axis,
+            is_logarithmic: true,
+            series,
+        }
+        .dots(&groups)
+    }));
+    let cases = runs.values(|it| (it.program.as_str(), it.model.as_str()));
+    let rows = cases.into_iter().map(|(program, model)| {
+        let runs = runs.program(program).model(model);
+        let base = cell(runs.unit(smallest).figure(TIME), number);
+        let longer = estimates(runs).into_iter().map(|it| cell(it, percent));
+        row(&[program, model, &base], longer)
+    });
+    let base = format!("seconds with {smallest} KiB");
+    page.table(&[&["program", "memory", &base], &series[..]].concat(), rows);
+}
+
+/// The model on which a program is fastest, and for each other one how many times as long it takes there.
+pub(super) fn ranking<'o>(runs: &Runs<'_, 'o>) -> Option<(&'o str, Vec<(&'o str, Estimate)>)> {
+    let models = runs.models();
+    let (best, _) = *ranked(models.iter().map(|it| (*it, runs.model(it).figure(TIME)))).first()?;
+    let longer = |model| runs.model(model).against(|it| it.model = best).ratio(TIME);
+    let others = models.into_iter().filter(|model| *model != best);
+    Some((best, ranked(others.map(|model| (model, longer(model))))))
+}
+
+/// `checkpoints` is a study that has some, if there is one.
+pub(super) fn write_advice(page: &mut Page, study: &Study<'_>, checkpoints: Option<&Study<'_>>) {
+    let (runs, _) = study.plain().largest();
+    page.heading("Which design for which program?");
+    page.paragraph(
+        "Find the program that is most like yours. What transactions cost follows from how much a program stores for the time \
+         that it computes, for they send all of it to the page server; their reward is that a death takes nobody else back.",
+    );
+    let rows = runs.programs().into_iter().filter_map(|program| {
+        let runs = runs.program(program);
+        let (best, others) = ranking(&runs)?;
+        let (slower, alike): (Vec<_>, Vec<_>) = others
+            .into_iter()
+            .partition(|(_, it)| it.surely_against(1.0).is_some());
+        let alike: Vec<&str> = alike.iter().map(|(model, _)| *model).collect();
+        let slower = slower
+            .iter()
+            .map(|(model, it)| format!("{model} {:.1}\u{a0}×", it.median));
+        let stored = runs
+            .model("transactional")
+            .figure(MB_SENT)
+            .zip(runs.model(best).figure(TIME));
+        let stored = stored.map_or("–".to_owned(), |(sent, time)| {
+            number(sent.median / time.median)
+        });
+        let cheapest = checkpoints.and_then(|study| {
+            let (runs, every) = study
+                .checkpointed()
+                .program(program)
+                .model(best)
+                .most_frequent();
+            let strategies = runs.strategies().into_iter();
+            let (strategy, cost) =
+                *ranked(strategies.map(|it| (it, runs.strategy(it).overhead()))).first()?;
+            Some(format!("{strategy}\n{} each {every}", percent(cost.median)))
+        });
+        let cheapest = cheapest.unwrap_or("–".to_owned());
+        let slower = slower.collect::<Vec<_>>().join(", ");
+        Some(row(
+            &[program, &stored, best, &list(&alike), &slower, &cheapest],
+            [],
+        ))
+    });
+    let head = [
+        "program",
+        "stores, MB/s",
+        "fastest on",
+        "not surely slower",
+        "slower",
+        "its cheapest checkpoints",
+    ];
+    page.table(&head, rows);
+}

@@ -1,0 +1,210 @@
+//! What is simulated from recordings and not measured: more machines, and other ways to take checkpoints; and how well that
+//! agrees with real runs where there are both.
+
+use plurix_estimate::{Model, Strategy};
+
+use super::designs::speed_up;
+use super::page::{Page, cell, number, row};
+use super::plot::{Curve, Plot};
+use crate::estimated::Estimated;
+use crate::questions::Study;
+use crate::statistics::Estimate;
+
+/// How much more than with coordinated checkpoints a death loses with the others, at worst.
+pub(super) fn dominoes(estimated: &[Estimated]) -> Option<String> {
+    let worst = |strategy| {
+        let lost = |case: &Estimated, strategy| {
+            let found = case.estimates.iter().find(|it| it.strategy == strategy);
+            found.map(|it| it.lost).filter(|lost| *lost > 0.0)
+        };
+        let far = estimated.iter().filter(|it| !it.is_near);
+        let ratios =
+            far.filter_map(|it| Some((it, lost(it, strategy)? / lost(it, Strategy::Coordinated)?)));
+        ratios.max_by(|a, b| a.1.total_cmp(&b.1))
+    };
+    let (case, ratio) = worst(Strategy::Independent)?;
+    let name = if ratio > 2.0 {
+        ": the domino effect"
+    } else {
+        ""
+    };
+    let induced = worst(Strategy::Induced)
+        .map(|(_, it)| format!(" With induced ones it is {it:.1} times at most."));
+    Some(format!(
+        "In the simulator, a death loses up to {ratio:.1} times as much work ({}, {} stations) with independent checkpoints as with \
+         coordinated ones{name}.{}",
+        case.program,
+        case.stations,
+        induced.unwrap_or_default()
+    ))
+}
+
+/// How many times as fast as one station a case is on the model at this place. More workers do more in all, so one station is
+/// taken to do the least that any recording of the program has.
+fn simulated_speed_up(all: &[Estimated], case: &Estimated, at: usize) -> Option<f64> {
+    let same = all
+        .iter()
+        .filter(|it| (&it.study, &it.program) == (&case.study, &case.program));
+    let works = same
+        .flat_map(|it| &it.speeds)
+        .map(|it| it.seconds * it.speed_up);
+    Some(works.reduce(f64::min)? / case.speeds.get(at)?.seconds)
+}
+
+pub(super) fn write(page: &mut Page, estimated: &[Estimated], studies: &[Study<'_>]) {
+    let mut far: Vec<&Estimated> = estimated.iter().filter(|it| !it.is_near).collect();
+    far.sort_by_key(|it| (&it.program, it.stations));
+    if far.is_empty() {
+        return;
+    }
+    page.heading("How fast would they be on more machines? (simulated)");
+    page.paragraph(
+        "What the workers of each program did to shared memory was recorded, with the time that they computed in between. The \
+         simulator plays that with each of them as a station on a machine of its own, on one network (10 Gbit/s, 30 µs there and \
+         back). The problem stays the same size, and is small for many stations. Given is how many times as fast they are as one station, and what they send.",
+    );
+    let speed_up = |it: &Estimated, at| simulated_speed_up(estimated, it, at);
+    let names = Model::ALL.map(Model::name);
+    page.figure(plots(&far, &names, "speed-up", speed_up));
+    let rows = far.iter().map(|it| {
+        let speeds = it.speeds.iter().enumerate();
+        let cells = speeds.filter_map(|(at, speed)| {
+            Some(format!(
+                "{}\n{}",
+                number(speed_up(it, at)?),
+                megabytes(speed.bytes)
+            ))
+        });
+        row(&[&it.program, &it.stations.to_string()], cells)
+    });
+    page.table(&[&["program", "stations"], &names[..]].concat(), rows);
+    check(page, estimated, studies);
+    other_checkpoints(page, estimated, &far);
+}
+
+fn megabytes(bytes: u64) -> String {
+    format!("{} MB", number(bytes as f64 / 1e6))
+}
+
+/// A plot for each name, with a curve for each program; `value` is that of the name at this place.
+fn plots(
+    far: &[&Estimated],
+    names: &[&str],
+    axis: &str,
+    value: impl Fn(&Estimated, usize) -> Option<f64>,
+) -> Vec<String> {
+    let mut programs: Vec<&str> = far.iter().map(|it| it.program.as_str()).collect();
+    programs.dedup();
+    let curve = |at, program: &str| -> Curve {
+        let cases = far.iter().filter(|it| it.program == program);
+        cases
+            .filter_map(|it| Some((f64::from(it.stations), Estimate::of(value(it, at))?)))
+            .collect()
+    };
+    let curves = |at| programs.iter().map(|it| curve(at, it)).collect::<Vec<_>>();
+    let curves: Vec<_> = (0..names.len()).map(curves).collect();
+    let all: Vec<Estimate> = curves
+        .iter()
+        .flatten()
+        .flatten()
+        .map(|(_, it)| *it)
+        .collect();
+    let plots = names.iter().zip(&curves).map(|(name, curves)| {
+        let plot = Plot {
+            title: &format!("{name}, simulated"),
+            axis,
+            is_logarithmic: true,
+            series: &programs,
+        };
+        plot.curves("stations", curves, &all)
+    });
+    plots.collect()
+}
+
+/// Holds the simulator against real runs.
+fn check(page: &mut Page, estimated: &[Estimated], studies: &[Study<'_>]) {
+    let mut rows = Vec::new();
+    let (mut speeds, mut bytes) = (Vec::new(), Vec::new());
+    for it in estimated.iter().filter(|it| it.is_near) {
+        let Some(study) = studies.iter().find(|study| study.name == it.study) else {
+            continue;
+        };
+        let runs = study.plain().program(&it.program);
+        let runs = runs.such(|run| run.stations == u32::from(it.stations));
+        for speed in &it.speeds {
+            let runs = runs.model(speed.model.name());
+            let Some(sent) = runs.figure(|it| it.bytes_sent as f64 / 1e6) else {
+                continue;
+            };
+            let (real, simulated_mb) = (speed_up(&runs), speed.bytes as f64 / 1e6);
+            speeds.extend(real.map(|real| speed.speed_up / real.median));
+            bytes.extend((sent.median > 0.0).then(|| simulated_mb / sent.median));
+            let cells = [
+                number(speed.speed_up),
+                cell(real, number),
+                number(simulated_mb),
+                cell(Some(sent), number),
+            ];
+            rows.push(row(
+                &[&it.program, speed.model.name(), &it.stations.to_string()],
+                cells,
+            ));
+        }
+    }
+    let spread = |name, ratios: Vec<f64>| {
+        let least = ratios.iter().copied().reduce(f64::min)?;
+        let most = ratios.iter().copied().reduce(f64::max)?;
+        let [median, least, most] = [Estimate::of(ratios)?.median, least, most].map(number);
+        Some(format!(
+            " Its {name} are {median} times the real ones in the median, and from {least} to {most} times."
+        ))
+    };
+    if rows.is_empty() {
+        return page.paragraph("No real run of this plan has as many stations as a simulated one, so nothing checks that.");
+    }
+    let spreads = [
+        spread("speed-ups", speeds),
+        spread("bytes, where any were sent,", bytes),
+    ];
+    page.paragraph(&format!(
+        "Where there are real runs, the simulator was run as well, with the costs of a message within one machine.{}",
+        spreads.into_iter().flatten().collect::<String>()
+    ));
+    let head = [
+        "program",
+        "memory",
+        "stations",
+        "speed-up, simulated",
+        "real",
+        "MB sent, simulated",
+        "real",
+    ];
+    page.table(&head, rows);
+}
+
+fn other_checkpoints(page: &mut Page, estimated: &[Estimated], far: &[&Estimated]) {
+    page.heading("What if stations took checkpoints in another way? (simulated)");
+    page.paragraph(
+        "From the same recordings. Each station takes 20 checkpoints. They are all taken at one moment (coordinated); or by each \
+         station when it likes (independent), with some more where one would spoil another's (induced); or what a station reads \
+         of others is kept (logged), so that it can repeat its work alone. Given is the work that a death loses, averaged over \
+         100 of them: 1 is what all stations do from one checkpoint to the next. Below it stands what is saved and logged for that.",
+    );
+    dominoes(estimated).iter().for_each(|it| page.paragraph(it));
+    let names = Strategy::ALL.map(Strategy::name);
+    page.figure(plots(far, &names, "work lost", |it, at| {
+        it.estimates.get(at).map(|it| it.lost)
+    }));
+    let rows = far.iter().map(|it| {
+        let estimates = it.estimates.iter();
+        let cells = estimates.map(|it| {
+            format!(
+                "{:.3}\n{}",
+                it.lost,
+                megabytes(it.saved_bytes + it.logged_bytes)
+            )
+        });
+        row(&[&it.program, &it.stations.to_string()], cells)
+    });
+    page.table(&[&["program", "stations"], &names[..]].concat(), rows);
+}

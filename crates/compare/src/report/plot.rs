@@ -1,0 +1,286 @@
+//! Plots: a dot for each estimate, with a line over where the truth may be. Series differ in shape as well as in colour,
+//! so that they can be told apart on grey paper.
+
+use std::ops::Range;
+
+use plotters::coord::Shift;
+use plotters::coord::ranged1d::{DefaultFormatting, KeyPointHint};
+use plotters::coord::types::RangedCoordf64;
+use plotters::prelude::*;
+
+use crate::statistics::Estimate;
+
+/// Two plots fit side by side.
+const WIDTH: u32 = 416;
+const HEIGHT: u32 = 280;
+const ROW: u32 = 12;
+const TITLE: u32 = 22;
+const LEGEND_ROW: u32 = 16;
+const LEGEND_COLUMNS: usize = 3;
+const FONT: (&str, u32) = ("sans-serif", 15);
+const GRID: RGBColor = RGBColor(220, 220, 220);
+/// Colours that differ in brightness, too (Okabe, Ito, "Color universal design", 2008).
+const COLOURS: [RGBColor; 7] = [
+    RGBColor(0, 0, 0),
+    RGBColor(0, 114, 178),
+    RGBColor(213, 94, 0),
+    RGBColor(0, 158, 115),
+    RGBColor(204, 121, 167),
+    RGBColor(230, 159, 0),
+    RGBColor(86, 180, 233),
+];
+
+type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
+type Drawn = Result<(), Box<dyn std::error::Error>>;
+
+/// What a plot is called, and its series.
+#[derive(Clone, Copy)]
+pub(super) struct Plot<'a> {
+    pub(super) title: &'a str,
+    /// What the estimates are.
+    pub(super) axis: &'a str,
+    /// Their axis is logarithmic, and those that are not positive are left out.
+    pub(super) is_logarithmic: bool,
+    pub(super) series: &'a [&'a str],
+}
+
+/// A group of rows: its name, and an estimate for each series.
+pub(super) type Group = (String, Vec<Option<Estimate>>);
+/// The estimates of a series, each at a place that is positive.
+pub(super) type Curve = Vec<(f64, Estimate)>;
+
+impl Plot<'_> {
+    /// Draws groups below each other; nothing if they have no estimate.
+    pub(super) fn dots(self, groups: &[Group]) -> String {
+        let mut dots = Vec::new();
+        let mut names = Vec::new();
+        let mut rows = 0.0;
+        for (name, estimates) in groups {
+            let top = rows;
+            for (series, estimate) in estimates.iter().enumerate() {
+                if let Some(estimate) = estimate.filter(|it| self.can_show(it)) {
+                    rows += 1.0;
+                    dots.push((series, rows, estimate));
+                }
+            }
+            if rows > top {
+                names.push((name, top, rows + 1.0));
+                rows += 1.0;
+            }
+        }
+        let Some(axis) = self.axis_for(dots.iter().map(|(.., it)| it)) else {
+            return String::new();
+        };
+        self.frame(rows as u32 * ROW + 45, |area| {
+            let mut chart = ChartBuilder::on(area)
+                .margin_right(16)
+                .x_label_area_size(40)
+                .y_label_area_size(130)
+                .build_cartesian_2d(axis, rows..0.0)?;
+            let mut mesh = chart.configure_mesh();
+            mesh.disable_y_mesh().disable_y_axis().x_desc(self.axis);
+            mesh.x_label_formatter(&label).label_style(FONT);
+            mesh.bold_line_style(GRID)
+                .light_line_style(TRANSPARENT)
+                .draw()?;
+            let (left, above) = area.get_base_pixel();
+            let pixel = |x: f64, y: f64| {
+                let (x, y) = chart.backend_coord(&(x, y));
+                (x - left, y - above)
+            };
+            for (series, y, it) in &dots {
+                mark(
+                    area,
+                    *series,
+                    [it.low, it.median, it.high].map(|x| pixel(x, *y)),
+                )?;
+            }
+            for (name, top, bottom) in &names {
+                let [top, bottom] = [top, bottom].map(|y| pixel(1.0, *y).1);
+                area.draw(&PathElement::new(
+                    [(0, top), (WIDTH as i32 - 16, top)],
+                    GRID,
+                ))?;
+                area.draw(&Text::new(name.as_str(), (0, (top + bottom) / 2 - 5), FONT))?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Draws a curve for each series, along a logarithmic axis called `along`. The axis of estimates has room for `also`, so that
+    /// plots beside each other are alike.
+    pub(super) fn curves(self, along: &str, curves: &[Curve], also: &[Estimate]) -> String {
+        let points = || curves.iter().flatten().filter(|(_, it)| self.can_show(it));
+        let mut places: Vec<f64> = points().map(|(x, _)| *x).collect();
+        places.sort_by(f64::total_cmp);
+        places.dedup();
+        let y = self.axis_for(points().map(|(_, it)| it).chain(also));
+        let (Some(y), Some(first), Some(last)) = (y, places.first(), places.last()) else {
+            return String::new();
+        };
+        let x = Axis {
+            range: first / 1.4..last * 1.4,
+            is_logarithmic: true,
+            ticks: places,
+        };
+        self.frame(HEIGHT - TITLE, |area| {
+            let mut chart = ChartBuilder::on(area)
+                .margin_top(6)
+                .margin_right(16)
+                .x_label_area_size(40)
+                .y_label_area_size(58)
+                .build_cartesian_2d(x, y)?;
+            let mut mesh = chart.configure_mesh();
+            mesh.disable_x_mesh().x_desc(along).y_desc(self.axis);
+            mesh.x_label_formatter(&label)
+                .y_label_formatter(&label)
+                .label_style(FONT);
+            mesh.bold_line_style(GRID)
+                .light_line_style(TRANSPARENT)
+                .draw()?;
+            let (left, above) = area.get_base_pixel();
+            for (series, curve) in curves.iter().enumerate() {
+                // A little apart, so that their lines do not hide each other.
+                let aside = 4 * series as i32 - 2 * (curves.len() as i32 - 1);
+                let pixel = |x: f64, y: f64| {
+                    let (x, y) = chart.backend_coord(&(x, y));
+                    (x - left + aside, y - above)
+                };
+                let curve = || curve.iter().filter(|(_, it)| self.can_show(it));
+                let medians: Vec<_> = curve().map(|(x, it)| pixel(*x, it.median)).collect();
+                area.draw(&PathElement::new(medians, colour(series)))?;
+                for (x, it) in curve() {
+                    mark(
+                        area,
+                        series,
+                        [it.low, it.median, it.high].map(|y| pixel(*x, y)),
+                    )?;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    fn can_show(self, estimate: &Estimate) -> bool {
+        !self.is_logarithmic || estimate.low > 0.0
+    }
+
+    /// Title and legend, and below them so many pixels for `draw`.
+    fn frame(self, height: u32, draw: impl FnOnce(&Area<'_>) -> Drawn) -> String {
+        // One series needs no legend.
+        let series = if self.series.len() > 1 {
+            self.series
+        } else {
+            &[]
+        };
+        let head = TITLE + LEGEND_ROW * series.len().div_ceil(LEGEND_COLUMNS) as u32;
+        let mut svg = String::new();
+        let drawn: Drawn = (|| {
+            let size = (WIDTH, head + height);
+            let paper = SVGBackend::with_string(&mut svg, size).into_drawing_area();
+            let bold = ("sans-serif", 16, FontStyle::Bold).into_font();
+            paper.draw(&Text::new(self.title, (0, 3), bold))?;
+            for (at, name) in series.iter().enumerate() {
+                let x = (at % LEGEND_COLUMNS * 130) as i32 + 8;
+                let y = (TITLE + (at / LEGEND_COLUMNS) as u32 * LEGEND_ROW) as i32 + 6;
+                mark(&paper, at, [(x, y); 3])?;
+                paper.draw(&Text::new(*name, (x + 10, y - 5), FONT))?;
+            }
+            draw(&paper.split_vertically(head).1)?;
+            Ok(paper.present()?)
+        })();
+        drawn.expect("a string has room for a plot");
+        svg
+    }
+
+    /// One that has room for all these; a linear one has zero, too.
+    fn axis_for<'e>(self, estimates: impl Iterator<Item = &'e Estimate>) -> Option<Axis> {
+        let ends = estimates
+            .filter(|it| self.can_show(it))
+            .map(|it| (it.low, it.high));
+        let (low, high) = ends.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))?;
+        if !self.is_logarithmic {
+            let margin = 0.05 * (high.max(0.0) - low.min(0.0)).max(1e-3);
+            let range = low.min(0.0) - margin..high.max(0.0) + margin;
+            let ticks = RangedCoordf64::from(range.clone()).key_points(7_usize);
+            return Some(Axis {
+                range,
+                is_logarithmic: false,
+                ticks,
+            });
+        }
+        let range = low / 1.15..high * 1.15;
+        let steps: &[f64] = match range.end / range.start {
+            ..7.0 => &[1.0, 1.25, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0],
+            ..200.0 => &[1.0, 2.0, 5.0],
+            _ => &[1.0],
+        };
+        let powers = (-9..12).map(|power| 10_f64.powi(power));
+        let ticks = powers.flat_map(|power| steps.iter().map(move |step| step * power));
+        let ticks = ticks.filter(|tick| range.contains(tick)).collect();
+        Some(Axis {
+            range,
+            is_logarithmic: true,
+            ticks,
+        })
+    }
+}
+
+/// A linear or logarithmic axis, with its labels at given places.
+struct Axis {
+    range: Range<f64>,
+    is_logarithmic: bool,
+    ticks: Vec<f64>,
+}
+
+impl Ranged for Axis {
+    type FormatOption = DefaultFormatting;
+    type ValueType = f64;
+
+    fn map(&self, value: &f64, (first, last): (i32, i32)) -> i32 {
+        let scale = |value: f64| {
+            if self.is_logarithmic {
+                value.ln()
+            } else {
+                value
+            }
+        };
+        let [start, end, value] = [self.range.start, self.range.end, *value].map(scale);
+        first + ((value - start) / (end - start) * f64::from(last - first)).round() as i32
+    }
+
+    fn key_points<Hint: KeyPointHint>(&self, _: Hint) -> Vec<f64> {
+        self.ticks.clone()
+    }
+
+    fn range(&self) -> Range<f64> {
+        self.range.clone()
+    }
+}
+
+/// Without the last bits, which arithmetic has spoilt.
+fn label(value: &f64) -> String {
+    ((value * 1e6).round() / 1e6 + 0.0).to_string()
+}
+
+fn colour(series: usize) -> RGBColor {
+    COLOURS[series % COLOURS.len()]
+}
+
+/// A line from the first pixel to the last one, and at the middle one the sign of a series: a dot, a square, a triangle, a cross,
+/// and hollow ones.
+fn mark(area: &Area<'_>, series: usize, [low, place, high]: [(i32, i32); 3]) -> Drawn {
+    let (filled, hollow) = (colour(series).filled(), colour(series).stroke_width(2));
+    let square = [(place.0 - 4, place.1 - 4), (place.0 + 4, place.1 + 4)];
+    area.draw(&PathElement::new([low, high], colour(series)))?;
+    match series % COLOURS.len() {
+        0 => area.draw(&Circle::new(place, 4, filled))?,
+        1 => area.draw(&Rectangle::new(square, filled))?,
+        2 => area.draw(&TriangleMarker::new(place, 6, filled))?,
+        3 => area.draw(&Cross::new(place, 4, hollow))?,
+        4 => area.draw(&Circle::new(place, 4, hollow))?,
+        5 => area.draw(&Rectangle::new(square, hollow))?,
+        _ => area.draw(&Cross::new(place, 6, colour(series)))?,
+    }
+    Ok(())
+}

@@ -1,0 +1,116 @@
+//! Reports on runs that are made up, so that what they must find is known.
+
+use plurix_estimate::{Estimate, Model, Speed, Strategy};
+use serde_json::json;
+
+use super::*;
+use crate::cell::{Cell, Faults};
+
+/// A checkpoint costs 20 ms, a blocking one 80; a death loses half an interval; transactions take twice as long.
+fn made_up(round: u32, cell: &Cell) -> Outcome {
+    let (cost_s, every_s) = cell.checkpoints.as_ref().map_or((0.0, 0.0), |it| {
+        let ms: f64 = it.every.trim_end_matches("ms").parse().expect("a time");
+        let cost_s = match it.strategy.as_str() {
+            "nonblocking" => 0.02,
+            _ => 0.08,
+        };
+        (cost_s, ms / 1e3)
+    });
+    let slow = if cell.model == "weak" { 1.0 } else { 2.0 };
+    let plain_s = slow * 36.0 / f64::from(cell.stations);
+    let taken = if every_s > 0.0 {
+        (18.0 / every_s).round()
+    } else {
+        0.0
+    };
+    let deaths = match cell.faults {
+        Faults::None => 0,
+        Faults::One => 1,
+        Faults::Each(seconds) => (plain_s / seconds) as usize,
+    };
+    let result = json!({
+        "verified": true,
+        "work_s": plain_s + taken * cost_s + deaths as f64 * every_s / 2.0,
+        "facts": { "recovery lines": taken as u64, "bytes": 10_000_000, "checksum": "right" },
+        "deaths": vec![0; deaths],
+    });
+    Outcome::new(round, cell, every_s, &cell.arguments(plain_s, 0, round))
+        .with(Ok(result), Some("right"))
+}
+
+fn estimated(stations: u16) -> Estimated {
+    let other = |strategy, lost, to_the_beginning| Estimate {
+        strategy,
+        checkpoints: 20.0,
+        forced: 0.0,
+        saved_bytes: 3_000_000,
+        logged_bytes: 0,
+        stations_back: 64.0,
+        lost,
+        checkpoints_lost: 0.0,
+        to_the_beginning,
+    };
+    Estimated {
+        study: "designs".to_owned(),
+        program: "jacobi".to_owned(),
+        stations,
+        is_near: stations == 2,
+        speeds: vec![Speed {
+            model: Model::Weak,
+            // With more threads, the recording has more work.
+            seconds: 2.0 / f64::from(stations).sqrt(),
+            speed_up: 0.75 * f64::from(stations),
+            pages: 7,
+            messages: 14,
+            bytes: 5_000_000,
+        }],
+        estimates: vec![
+            other(Strategy::Coordinated, 0.5, 0.0),
+            other(Strategy::Independent, 14.0, 0.9),
+        ],
+    }
+}
+
+#[test]
+fn a_report_says_what_the_figures_show_and_names_what_has_failed() {
+    let plan: Plan = Plan::built_in("paper")
+        .expect("it is")
+        .parse()
+        .expect("a plan");
+    let mut outcomes = Vec::new();
+    for round in 0..plan.rounds {
+        outcomes.extend(plan.round(round).iter().map(|cell| made_up(round, cell)));
+    }
+    let cell = &plan.round(0)[0];
+    let run = || Outcome::new(9, cell, 0.0, &[]);
+    outcomes.push(run().with(Err("a <strange> end".to_owned()), None));
+    let wrong = json!({ "verified": true, "facts": { "checksum": "wrong" } });
+    outcomes.push(run().with(Ok(wrong), Some("right")));
+    let machine = Machine {
+        hardware: "a small one".to_owned(),
+        processors: 2,
+        version: "0.1.0".to_owned(),
+        date: "today".to_owned(),
+    };
+    let page =
+        write_page(&plan, &outcomes, &[2, 64].map(estimated), &machine).replace('\u{a0}', " ");
+    for part in [
+        "Taken each 50ms, nonblocking checkpoints on sequential memory cost least: running time changes by +20 % (+20 % to +20 %).",
+        "On weak memory nonblocking costs +40 %; blocking (+160 %), logging (+160 %) and snooping (+160 %) surely more.",
+        "weak memory is fastest for all; sequential memory takes up to 2.0 times as long as the best",
+        "fastest with a checkpoint each 400 ms, where running time changes by +40 % (+40 % to +40 %); Young's formula says 400 ms",
+        "up to 28.0 times as much work (jacobi, 64 stations)",
+        "Its speed-ups are 0.75 times the real ones",
+        "Its bytes, where any were sent, are 0.50 times the real ones",
+        "<td>8.49<small>5.00 MB</small></td>",
+        "<td>reappears</td>",
+        "<td>does not reappear</td>",
+        "2 runs have failed",
+        "a &lt;strange&gt; end",
+        "<svg",
+    ] {
+        assert!(page.contains(part), "{part}: {}", &page[..5000]);
+    }
+    let nothing = write_page(&plan, &[], &[], &machine);
+    assert!(nothing.contains("Too few runs have succeeded"));
+}
