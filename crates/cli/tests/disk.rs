@@ -314,8 +314,13 @@ fn a_start_on_a_disk_without_a_free_block_is_refused_and_loses_nothing() {
     counter.raise(&mut station).unwrap();
     drop(station);
     server.end_by(Signal::KILL);
-    // It may have made the next segment already, and a start would give that back.
-    _ = std::fs::remove_file(disk.file("heap/log/0000000000000002.log"));
+    // It may have made the next segment already, or be making it under another name, and a start would give that back.
+    for file in std::fs::read_dir(disk.file("heap/log")).unwrap() {
+        let file = file.unwrap();
+        if file.file_name() != "0000000000000001.log" {
+            std::fs::remove_file(file.path()).unwrap();
+        }
+    }
     assert!(disk.ballast(DISK_MIB) < DISK_MIB * MIB);
     let refused = disk.space.output(&disk.server_line(SEGMENTS));
     assert_fails(&refused, 1, &["cluster", "free some disk space"]);
