@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use plurix_memory::{Mechanism, View};
 use plurix_protocol::Time;
+use plurix_protocol::team::log::Log;
 use plurix_protocol::team::{
     Access, Boundary, Command, Consistency, Peer, Placement, Region, Settings,
 };
@@ -60,6 +61,9 @@ pub(crate) fn check(bytes: &[u8]) {
     let bytes = u64::from(FIRST + pages + 2) * PAGE_BYTES as u64;
     let view = View::reserve(bytes, Some(Mechanism::Emulated)).expect("there is memory");
     let mut peer = Peer::new(rank, SIZE, settings, view);
+    // So that it keeps the receipts that it is told, until it has no room.
+    peer.keep_log(Log::new(300));
+    peer.resume(0, 0..1, None);
     if input.rarely(3) {
         peer.go_on_from(Marks::default());
     }
@@ -161,13 +165,8 @@ impl Scene<'_> {
                 Some(id) => peer.unlock(id),
                 None => Ok(()),
             },
-            5 => peer
-                .note(receipt(id), None)
-                .and_then(|()| peer.raise(id, 1)),
-            6 => peer
-                .is_noted(id.0)
-                .and_then(|_| peer.is_raised(id, 1))
-                .map(drop),
+            5 => peer.raise(id, 1),
+            6 => peer.is_raised(id, 1).map(drop),
             _ => {
                 peer.prefetch(PageRun::new(page, 3));
                 peer.add(id, 1).map(drop)
@@ -279,7 +278,12 @@ impl Scene<'_> {
                 value,
                 written,
             }),
-            15 => ToCoordinator::Add { counter, value }.into(),
+            15 => ToCoordinator::Add {
+                counter,
+                value,
+                worker: self.input.rarely(2).then_some(0),
+            }
+            .into(),
             16 => FromCoordinator::Added(value).into(),
             17 => ToPeer::Leave,
             18 => ToPeer::from(SequentialMessage::Want(Want {
@@ -292,7 +296,7 @@ impl Scene<'_> {
             20 => ToPeer::from(SequentialMessage::Grant(Grant {
                 pages: self.some_pages(),
                 content: [Content::Untouched, Content::Kept, Content::Sent][self.input.below(3)],
-                copies: value,
+                copies: (0..value).map(|_| self.rank()).collect(),
             })),
             21 => ToPeer::from(SequentialMessage::Drop {
                 run,
@@ -301,7 +305,7 @@ impl Scene<'_> {
             22 => SequentialMessage::Dropped(run).into(),
             23 => ToCoordinator::Note(vec![receipt(lock); value as usize]).into(),
             24 => ToCoordinator::AwaitNoted(value as u32).into(),
-            25 => FromCoordinator::Noted(value as u32).into(),
+            25 => FromCoordinator::Noted(vec![receipt(lock); value as usize]).into(),
             _ => ToPeer::GiveUp,
         }
     }
@@ -379,7 +383,6 @@ impl Scene<'_> {
         });
         let written = written.collect();
         let release = Release {
-            receipts: Vec::new(),
             interval: self.interval(),
             weak: WeakRelease {
                 written,

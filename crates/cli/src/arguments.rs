@@ -11,8 +11,8 @@ use plurix_apps::AppCommand;
 use crate::logging::Logging;
 use crate::{
     USAGE, activities, checkpoint, compare, conflicts, estimate, keys, members, output,
-    page_server, pages, programs, record, restore, roots, run, shell, shutdown, station, status,
-    top, witness,
+    page_server, pages, programs, record, restore, roots, run, shell, shutdown, simulate, station,
+    status, top, witness,
 };
 
 const EXAMPLES: &str = "\
@@ -28,6 +28,8 @@ Examples:
   plurix record jacobi --out trace
   plurix replay trace --model sequential
       a program's accesses, on another model; short for 'plurix run replay'
+  plurix replay trace --simulate --stations 1000
+      the same on simulated machines; short for 'plurix simulate'
   plurix checkpoint list --dir heap
   plurix page-server --dir heap --restore 17
       the heap goes back to one of its checkpoints
@@ -80,7 +82,9 @@ pub(crate) enum Command {
     Compare(compare::Options),
     /// Record what the workers of a program do to shared memory.
     Record(record::Options),
-    /// Estimate how fast a recorded program would be on many machines, and what deaths would cost it.
+    /// Play a recorded program on thousands of simulated machines, and say how fast it is.
+    Simulate(simulate::Options),
+    /// Estimate what deaths would cost a recorded program on many machines.
     Estimate(estimate::Options),
     /// Tell a page server to end in order; its stations end too.
     Shutdown(shutdown::Options),
@@ -110,7 +114,13 @@ pub(crate) fn parse(
     let grammar = grammar();
     let mut arguments: Vec<OsString> = arguments.into_iter().collect();
     if arguments.get(1).is_some_and(|word| word == "replay") {
-        arguments.insert(1, "run".into());
+        match arguments.iter().position(|word| word == "--simulate") {
+            Some(at) => {
+                arguments.remove(at);
+                arguments[1] = "simulate".into();
+            }
+            None => arguments.insert(1, "run".into()),
+        }
     }
     let arguments = programs::sort_out(&grammar, arguments);
     let parsed = grammar.try_get_matches_from(arguments);

@@ -10,9 +10,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use plurix_compare::{Cell, Estimated, Journal, Machine, Outcome, Plan, Study, write_page};
-use plurix_estimate::{Estimate, Speed};
 use rustix::process::{Pid, Signal, geteuid, kill_process};
-use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::checkpoint::{calendar, showing};
@@ -35,8 +34,8 @@ const RUN_MAX: &str = "--timeout=10min";
 /// What is estimated of recorded programs; the report says it in words.
 const CHECKPOINTS: u32 = 20;
 const DEATHS: u32 = 100;
-/// Between stations of one machine, a page that misses takes 6 µs (docs/measurements/teams.md), and a Unix socket carries about so much.
-const NEAR: [&str; 2] = ["--round-trip=6us", "--bandwidth=2GiB"];
+/// Between stations of one machine: a raw round trip over a Unix socket (docs/measurements/transactions.md), and about what that carries.
+const NEAR: [&str; 2] = ["--round-trip=3us", "--bandwidth=2GiB"];
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -274,7 +273,7 @@ impl Runner {
     }
 
     /// Records each program with as many workers as the plan says, and plays it with other ways to take checkpoints.
-    /// What was found is kept beside the runs.
+    /// What was found is kept beside the runs, and not found again.
     fn estimate_all(
         &self,
         plan: &Plan,
@@ -282,27 +281,35 @@ impl Runner {
         told: &mut dyn FnMut(u64, u64),
     ) -> anyhow::Result<Vec<Estimated>> {
         let file = out.join("estimates.json");
-        if let Ok(found) = fs::read(&file) {
-            return serde_json::from_slice(&found)
-                .with_context(|| format!("cannot use {}", file.display()));
-        }
+        let mut found: Vec<Estimated> = match fs::read(&file) {
+            Ok(found) => serde_json::from_slice(&found)
+                .with_context(|| format!("cannot use {}; remove it", file.display()))?,
+            Err(_) => Vec::new(),
+        };
         let wanted: Vec<_> = plan.studies.iter().flat_map(to_estimate).collect();
-        let mut found = Vec::new();
         for (done, (case, arguments)) in wanted.iter().enumerate() {
             told(done as u64, wanted.len() as u64);
+            if found.iter().any(|it| it.is_of(case)) {
+                continue;
+            }
             let estimated = self.estimate(case, arguments)?;
             if self.is_stopped.load(Ordering::Acquire) {
                 return Ok(found);
             }
             match estimated {
-                Ok(estimated) => found.push(estimated),
+                Ok(estimated) => {
+                    found.push(estimated);
+                    // As a whole, whenever this process ends.
+                    let new = file.with_extension("new");
+                    fs::write(&new, serde_json::to_vec_pretty(&found)?)?;
+                    fs::rename(&new, &file)?;
+                }
                 Err(why) => output::note(format_args!(
                     "{} is not estimated with {} stations: {why}",
                     case.program, case.stations
                 )),
             }
         }
-        fs::write(&file, serde_json::to_vec_pretty(&found)?)?;
         Ok(found)
     }
 
@@ -325,15 +332,14 @@ impl Runner {
         let deaths = format!("--deaths={DEATHS}");
         let trace = trace.to_string_lossy();
         let network = NEAR.into_iter().filter(|_| wanted.is_near);
-        let estimate = ["estimate", &trace, &checkpoints, &deaths, "--json"];
-        let found = self.run(estimate.into_iter().chain(network))?;
-        let found = found.and_then(|found| {
-            serde_json::from_value::<Found>(found).map_err(|error| error.to_string())
-        });
-        Ok(found.map(|found| Estimated {
-            speeds: found.speeds,
-            estimates: found.estimates,
-            ..wanted.clone()
+        let speeds = self.run(["simulate", &trace, "--json"].into_iter().chain(network))?;
+        let estimates = self.run(["estimate", &trace, &checkpoints, &deaths, "--json"])?;
+        Ok(field(speeds, "speeds").and_then(|speeds| {
+            Ok(Estimated {
+                speeds,
+                estimates: field(estimates, "estimates")?,
+                ..wanted.clone()
+            })
         }))
     }
 
@@ -374,11 +380,9 @@ fn end(running: &AtomicI32) {
     }
 }
 
-/// What `plurix estimate` prints, as far as the report has it.
-#[derive(Deserialize)]
-struct Found {
-    speeds: Vec<Speed>,
-    estimates: Vec<Estimate>,
+/// A part of what a command has printed.
+fn field<T: DeserializeOwned>(printed: Result<Value, String>, name: &str) -> Result<T, String> {
+    serde_json::from_value(printed?[name].take()).map_err(|error| error.to_string())
 }
 
 /// What is to be estimated of a study, without its figures, and the program's arguments: as many stations as it says, and as

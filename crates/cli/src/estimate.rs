@@ -1,22 +1,20 @@
-//! `plurix estimate`: how fast a recorded program would be on many machines, and how far a death would take it back.
+//! `plurix estimate`: how far a death would take a recorded program back on many machines.
 
 use std::fs;
 use std::panic::resume_unwind;
 use std::path::PathBuf;
-use std::thread::{self, ScopedJoinHandle};
-use std::time::Duration;
+use std::sync::mpsc;
+use std::thread;
 
 use anyhow::Context as _;
 use clap::Args;
 use plurix_apps::replay::Trace;
-use plurix_estimate::{
-    Estimate, Model, Network, Settings, Speed, Strategy, Stuck, estimate, speed, work,
-};
+use plurix_estimate::{Estimate, Settings, Strategy, estimate};
 use serde::Serialize;
 
 use crate::checkpoint::showing;
 use crate::output::{line, reply};
-use crate::units::{parse_bytes, parse_duration, show_bytes, show_duration};
+use crate::units::show_bytes;
 use crate::{Exit, table};
 
 const EXAMPLES: &str = "\
@@ -25,133 +23,128 @@ Examples:
   plurix estimate trace
   plurix estimate trace --checkpoints 50 --json
 
-Each recorded worker is a station. First comes how fast they would be together, with a network like this one, against one
-station alone. Then what deaths would cost. Checkpoints are
+What would deaths cost, with each way to take checkpoints? These are
   coordinated   at one moment for all, as Plurix takes them
   independent   each station takes its own, and the newest ones that fit together are found after a death
   induced       the same, with more of them where a checkpoint of another station would be spoilt
   logged        each takes its own, and what it reads of others is kept: who dies repeats its work alone
 
-There messages take no time: this says what follows from who shares what with whom, and nothing of a network. 'plurix
-compare' measures those of them that are built.";
+Messages take no time: this says what follows from who shares what with whom, and nothing of a network. 'plurix simulate'
+says how fast the program is, and 'plurix compare' measures those ways that are built.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
-    /// What 'plurix record' has written.
-    trace: PathBuf,
+    #[command(flatten)]
+    recording: Recording,
     /// Checkpoints that each station takes in the whole run.
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     checkpoints: u32,
     /// Deaths in the second half of the run, each as if it were the only one.
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     deaths: u32,
-    /// How long a small message takes there and back.
-    #[arg(long, value_name = "TIME", default_value = "30us", value_parser = parse_duration)]
-    round_trip: Duration,
-    /// What each station can send in a second.
-    #[arg(long, value_name = "SIZE", default_value = "1200MiB", value_parser = parse_bytes)]
-    bandwidth: u64,
     /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
+/// A trace, and who plays it.
+#[derive(Debug, Args)]
+pub(crate) struct Recording {
+    /// What 'plurix record' has written.
+    trace: PathBuf,
+    /// So many stations play it; by default one for each worker that was recorded.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=30_000))]
+    stations: Option<u16>,
+}
+
+impl Recording {
+    /// The trace with a worker for each station, and how many were recorded.
+    pub(crate) fn read(&self) -> anyhow::Result<(Trace, usize)> {
+        let name = self.trace.display();
+        let encoded = fs::read(&self.trace).with_context(|| format!("cannot read {name}"))?;
+        let trace = Trace::decode(&encoded).with_context(|| format!("cannot use {name}"))?;
+        let recorded = trace.workers.len();
+        Ok((
+            trace.for_workers(self.stations.map_or(recorded, usize::from)),
+            recorded,
+        ))
+    }
+
+    /// Says what a trace cannot know of more stations.
+    pub(crate) fn warn(recorded: usize, stations: usize) {
+        if stations > recorded {
+            line(format_args!(
+                "the accesses of {recorded} workers were shared out; {stations} real ones would need more of each other, so record as many for that"
+            ));
+        }
+    }
+}
+
 #[derive(Debug, Serialize)]
 struct Found {
     stations: usize,
+    recorded_workers: usize,
     events: u64,
     shared_bytes: u64,
-    work_s: f64,
-    speeds: Vec<Speed>,
     deaths: u32,
     estimates: Vec<Estimate>,
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
-    let name = options.trace.display();
-    let encoded = fs::read(&options.trace).with_context(|| format!("cannot read {name}"))?;
-    let trace = Trace::decode(&encoded).with_context(|| format!("cannot use {name}"))?;
+    let (trace, recorded_workers) = options.recording.read()?;
     let settings = Settings {
         checkpoints: options.checkpoints,
         deaths: options.deaths,
     };
-    let network = Network {
-        round_trip: options.round_trip.as_secs_f64(),
-        bandwidth: options.bandwidth.max(1) as f64,
-        ..Network::default()
+    let play = |strategy, told: &dyn Fn()| {
+        estimate(&trace.workers, strategy, settings).inspect(|_| told())
     };
-    let (speeds, estimates) = showing("estimating", |told| {
-        estimate_all(&trace, network, settings, told)
-    })?;
+    let estimates = side_by_side("estimating", (&Strategy::ALL, 1), play);
     let found = Found {
         stations: trace.workers.len(),
+        recorded_workers,
         events: trace.events(),
         shared_bytes: trace.bytes,
-        work_s: work(&trace.workers),
-        speeds,
         deaths: options.deaths,
-        estimates,
+        estimates: estimates.into_iter().collect::<Result<_, _>>()?,
     };
     reply(options.json, &found, show)
 }
 
-/// All models and strategies at once.
-fn estimate_all(
-    trace: &Trace,
-    network: Network,
-    settings: Settings,
-    told: &mut dyn FnMut(u64, u64),
-) -> Result<(Vec<Speed>, Vec<Estimate>), Stuck> {
-    let workers = &trace.workers;
-    let all = (Model::ALL.len() + Strategy::ALL.len()) as u64;
-    let mut ended = 0;
-    let mut tell = || {
-        told(ended, all);
-        ended += 1;
-    };
+/// Plays all cases at once, and shows how far they are. Each calls the function that it is given for each of so many `steps`.
+pub(crate) fn side_by_side<C: Copy + Send, T: Send>(
+    what: &'static str,
+    (cases, steps): (&[C], u64),
+    play: impl Fn(C, &dyn Fn()) -> T + Sync,
+) -> Vec<T> {
+    let (play, (step, taken)) = (&play, mpsc::channel());
     thread::scope(|scope| {
-        let speeds = Model::ALL.map(|it| scope.spawn(move || speed(workers, it, network)));
-        let estimates =
-            Strategy::ALL.map(|it| scope.spawn(move || estimate(workers, it, settings)));
-        Ok((
-            join_all(speeds, &mut tell)?,
-            join_all(estimates, &mut tell)?,
-        ))
+        let begin = |&case| {
+            let step = step.clone();
+            // It is heard until all have ended.
+            scope.spawn(move || play(case, &|| step.send(()).unwrap_or_default()))
+        };
+        let running: Vec<_> = cases.iter().map(begin).collect();
+        drop(step);
+        let all = cases.len() as u64 * steps;
+        showing(what, |told| {
+            (1..).zip(taken).for_each(|(done, ())| told(done, all))
+        });
+        let ended = running.into_iter().map(|running| running.join());
+        ended
+            .map(|it| it.unwrap_or_else(|panic| resume_unwind(panic)))
+            .collect()
     })
-}
-
-/// Waits for all; tells before each.
-fn join_all<T, const N: usize>(
-    running: [ScopedJoinHandle<'_, Result<T, Stuck>>; N],
-    tell: &mut dyn FnMut(),
-) -> Result<Vec<T>, Stuck> {
-    let join = |running: ScopedJoinHandle<'_, _>| {
-        tell();
-        running.join().unwrap_or_else(|panic| resume_unwind(panic))
-    };
-    running.into_iter().map(join).collect()
 }
 
 fn show(found: &Found) {
     line(format_args!(
-        "{} stations that share {}; one alone would work for {}",
+        "{} stations that share {}; {} deaths, each by itself",
         found.stations,
         show_bytes(found.shared_bytes),
-        show_duration(Duration::from_secs_f64(found.work_s))
+        found.deaths
     ));
-    let rows = found.speeds.iter().map(|it| {
-        vec![
-            it.model.name().to_owned(),
-            show_duration(Duration::from_secs_f64(it.seconds)),
-            format!("{:.1}", it.speed_up),
-            it.pages.to_string(),
-            it.messages.to_string(),
-            show_bytes(it.bytes),
-        ]
-    });
-    table::print("memory|time|speed-up|pages moved|messages|sent", rows);
-    line(format_args!("\n{} deaths, each by itself", found.deaths));
     let rows = found.estimates.iter().map(|it| {
         vec![
             it.strategy.name().to_owned(),
@@ -171,4 +164,5 @@ fn show(found: &Found) {
     line(
         "work lost: 1 is what all stations together do from one checkpoint to the next; averages over all deaths",
     );
+    Recording::warn(found.recorded_workers, found.stations);
 }

@@ -40,6 +40,7 @@ mod server_settings;
 mod shell;
 mod shutdown;
 mod signals;
+mod simulate;
 mod station;
 mod status;
 mod supervised;
@@ -119,6 +120,7 @@ fn main() -> ExitCode {
         Command::Members(options) => members::run(&options),
         Command::Witness(options) => witness::run(&options),
         Command::Record(options) => record::run(options),
+        Command::Simulate(options) => simulate::run(&options),
         Command::Estimate(options) => estimate::run(&options),
         Command::Compare(options) => compare::run(&options),
         Command::Shutdown(options) => shutdown::run(&options),

@@ -20,6 +20,7 @@ Examples:
   plurix record jacobi --side 500 --workers 4 --out trace
   plurix replay trace --stations 4 --model sequential --checkpoint log
       the same accesses again, without the program
+  plurix simulate trace
   plurix estimate trace
       how fast it would be on as many machines as it had workers, and what deaths would cost
   plurix record --out trace --native ./program --threads 8

@@ -27,19 +27,17 @@ fn a_recorded_program_is_played_on_any_model_and_survives_a_death() {
             "--stations 1 --model weak",
             "--stations 2 --model sequential",
             "--stations 2 --workers 2 --model transactional --kill 1@20ms",
+            "--stations 3 --model transactional",
+            "--stations 5 --model sequential",
             "--stations 4 --model weak --every 20ms --kill 2@60ms",
         ] {
             let ran = json(&format!("replay {trace} {team} --json"));
             assert_eq!(ran["verified"], true, "{program} {team}: {ran}");
-            assert_eq!(ran["facts"]["events"], told["events"]);
+            if ran["facts"]["workers"] == told["workers"] {
+                assert_eq!(ran["facts"]["events"], told["events"]);
+            }
         }
     }
-    let unequal = output(&format!("run replay {trace} --stations 3"));
-    assert_fails(
-        &unequal,
-        1,
-        &["the trace has 4 workers, which 3 cannot share equally"],
-    );
     fs::write(dir.path().join("none"), "something else\n").unwrap();
     let none = output(&format!("run replay {}/none", dir.path().display()));
     assert_fails(&none, 1, &["it is no trace of this version"]);
@@ -75,7 +73,7 @@ fn an_ordinary_program_with_threads_is_recorded_by_its_page_faults() {
     let told: Value = serde_json::from_slice(told).unwrap();
     assert_eq!(told["workers"], 4, "{told}");
 
-    let found = json(&format!("estimate {trace} --json"));
+    let found = json(&format!("simulate {trace} --json"));
     // Each of four parts reads a page of the next one in each of six steps.
     let weak = &found["speeds"][0];
     assert!(weak["pages"].as_u64() >= Some(24), "{found}");
@@ -90,6 +88,45 @@ fn an_ordinary_program_with_threads_is_recorded_by_its_page_faults() {
     let alone = output(&format!("record --native {}", place("alone").display()));
     assert_fails(&alone, 1, &["no threads that share mapped memory"]);
     assert_fails(&output("record"), 2, &["what is to be recorded?"]);
+}
+
+#[test]
+fn a_trace_is_played_by_the_protocols_on_a_thousand_simulated_stations() {
+    let dir = tempfile::tempdir().unwrap();
+    let trace = dir.path().join("trace");
+    let trace = trace.display();
+    json(&format!(
+        "record jacobi --side 1002 --iterations 4 --workers 4 --out {trace} --json"
+    ));
+    let all = json(&format!("simulate {trace} --json"));
+    let models = all["speeds"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|it| &it["model"]);
+    assert!(
+        models.eq(["weak", "sequential", "transactional", "invalidate"].iter()),
+        "{all}"
+    );
+
+    let many = json(&format!(
+        "replay {trace} --simulate --stations 1000 --model sequential --checkpoint blocking --every 1ms --json"
+    ));
+    assert_eq!([&many["stations"], &many["recorded_workers"]], [1000, 4]);
+    let speed = &many["speeds"][0];
+    assert!(speed["messages"].as_u64() > Some(2 * 999 * 4), "{many}");
+    assert!(speed["lines"].as_u64() > Some(0), "{many}");
+
+    assert!(text(&format!("simulate {trace} --stations 8")).contains("record as many"));
+    let unknown = output(&format!(
+        "simulate {trace} --model transactional --checkpoint blocking"
+    ));
+    assert_fails(&unknown, 2, &["are not simulated"]);
+    assert_fails(
+        &output(&format!("simulate {trace} --stations 30000")),
+        1,
+        &["choose fewer"],
+    );
 }
 
 #[test]

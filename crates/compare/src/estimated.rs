@@ -20,3 +20,12 @@ pub struct Estimated {
     /// For each way to take checkpoints.
     pub estimates: Vec<Estimate>,
 }
+
+impl Estimated {
+    /// Whether both are of the same program on the same machines.
+    #[must_use]
+    pub fn is_of(&self, other: &Self) -> bool {
+        (&self.study, &self.program) == (&other.study, &other.program)
+            && (self.stations, self.is_near) == (other.stations, other.is_near)
+    }
+}

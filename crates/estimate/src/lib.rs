@@ -1,29 +1,54 @@
-//! Estimates what a program would do on more stations than there are machines here: how fast it is by the model of its
-//! memory, and how far a death takes it back by the way in which stations take checkpoints. For that it plays what the
-//! workers of the program were recorded doing, each of them as a station of its own.
+//! Says what a program would do on more stations than there are machines here. For that it plays what the workers of the program
+//! were recorded doing, each of them as a station of its own.
 //!
 //! ```text
-//!   what each worker did ─► schedule: one thing after the other ─┬─► player ──┬─► memory: who had touched that before?
-//!                                                                │            ├─► history: what then hangs on what
-//!                                    Estimate ◄── deaths, each as if it were the only one ◄─┘
-//!                                                                └─► speed: pages, messages and the time that they take
-//!                                                                      └─► Speed
+//!   what each worker did ─► script ─┬─► speed: the real protocols in virtual time ──► Speed
+//!                                   │
+//!                                   └─► schedule: one thing after the other ─► player ─┬─► memory: who had touched that before?
+//!                                             Estimate ◄── deaths, each by itself ◄────┴─► history: what then hangs on what
 //! ```
 //!
-//! The program's own work takes as long as it did when it was recorded. For deaths, messages take no time: so these figures
-//! say what follows from who shares what with whom, and nothing of a network.
+//! The program's own work takes as long as it did when it was recorded. [`simulate`] tells how fast it is on which memory.
+//! [`estimate`] tells how far a death takes it back by the way in which stations take checkpoints. There messages take no time: so
+//! those figures say what follows from who shares what with whom, and nothing of a network.
 
 mod history;
 mod memory;
 mod player;
 mod schedule;
+mod script;
 mod speed;
 
 use plurix::team::Event;
 use serde::{Deserialize, Serialize};
 
-pub use schedule::Stuck;
-pub use speed::{Model, Network, Speed, speed, work};
+pub use speed::{Cluster, Lines, Model, Network, Speed, simulate, work};
+
+/// Why a program cannot be played.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// Nobody can go on, which no recorded program comes to.
+    #[error("{waiting} workers wait for each other; is it a trace of a whole program?")]
+    Stuck {
+        /// How many have not come to their end.
+        waiting: usize,
+    },
+    /// It does what a transactional team does not allow.
+    #[error("the program cannot run on transactions: {0}")]
+    NotTransactional(&'static str),
+    /// What all stations know would not fit into this machine.
+    #[error(
+        "so many stations would take some {gibibytes} GiB to simulate; choose fewer, or a smaller problem"
+    )]
+    TooLarge {
+        /// About.
+        gibibytes: u64,
+    },
+    /// A protocol has refused something.
+    #[error("{0}; is the trace damaged?")]
+    Refused(String),
+}
 
 /// A way to take checkpoints, and to go on after a death.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,11 +124,11 @@ pub struct Estimate {
 /// Plays what each worker did, up to the end of its last phase, and takes checkpoints.
 ///
 /// # Errors
-/// [`Stuck`] if the workers wait for each other, which no recorded program does.
+/// [`Error::Stuck`] if the workers wait for each other, which no recorded program does.
 pub fn estimate(
     workers: &[Vec<Event>],
     strategy: Strategy,
     settings: Settings,
-) -> Result<Estimate, Stuck> {
+) -> Result<Estimate, Error> {
     player::play(workers, strategy, settings)
 }

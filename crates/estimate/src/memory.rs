@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::schedule::Access;
+use crate::script::Access;
 
 /// A station, and how many checkpoints it had taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -4,8 +4,9 @@ use plurix::team::Event;
 
 use crate::history::History;
 use crate::memory::{Memory, Touch};
-use crate::schedule::{self, Access, Stuck, Watch};
-use crate::{Estimate, Settings, Strategy};
+use crate::schedule::{self, Watch};
+use crate::script::Access;
+use crate::{Error, Estimate, Settings, Strategy};
 
 /// Spreads any number of things evenly: the golden section of a circle, again and again.
 fn spread(at: u64, over: u64) -> u64 {
@@ -47,7 +48,7 @@ pub(crate) fn play(
     workers: &[Vec<Event>],
     strategy: Strategy,
     settings: Settings,
-) -> Result<Estimate, Stuck> {
+) -> Result<Estimate, Error> {
     let end = schedule::run(workers, &mut Work)?;
     let every = (end / u64::from(settings.checkpoints.max(1))).max(1);
     let stations = workers.len() as u64;
@@ -79,13 +80,11 @@ pub(crate) fn play(
 struct Work;
 
 impl Watch for Work {
-    fn touch(&mut self, _: u32, now: u64, _: &Access) -> u64 {
-        now
-    }
+    fn touch(&mut self, _: u32, _: u64, _: &Access) {}
 }
 
 impl Watch for Player {
-    fn touch(&mut self, station: u32, now: u64, access: &Access) -> u64 {
+    fn touch(&mut self, station: u32, now: u64, access: &Access) {
         while let Some(moment) = self.deaths.pop_if(|moment| *moment <= now) {
             // Who waits takes checkpoints, too.
             (0..self.due.len() as u32).for_each(|it| self.take_checkpoints(it, moment));
@@ -110,7 +109,6 @@ impl Watch for Player {
         if self.strategy == Strategy::Logged {
             self.sums.logged_bytes += moved.received;
         }
-        now
     }
 }
 

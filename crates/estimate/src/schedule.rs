@@ -2,130 +2,25 @@
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
-use std::ops::Range;
 
 use plurix::team::Event;
 use rustc_hash::FxHashMap;
 
-const LINE_BYTES: u64 = 64;
-/// Memory is touched by pages, so that others can do something meanwhile, and a checkpoint be taken.
-pub(crate) const PAGE_BYTES: u64 = 4096;
+use crate::Error;
+use crate::script::{Access, Action, Script, paces};
+
 /// Flags and counters are memory, too: words behind all that a program can have.
 const FLAGS: u64 = 1 << 62;
 const COUNTERS: u64 = 1 << 61;
 
-/// The workers wait for each other, and nobody can go on.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{waiting} workers wait for each other; is it a trace of a whole program?")]
-pub struct Stuck {
-    /// How many have not come to their end.
-    pub waiting: usize,
-}
-
-/// Who follows what the workers do. Each call returns when its worker goes on, which is at once if nobody has to wait.
+/// Who follows what the workers do.
 pub(crate) trait Watch {
-    /// A worker touches memory.
-    fn touch(&mut self, worker: u32, now: u64, access: &Access) -> u64;
-
-    /// It gives a lock back, or raises a flag: what it has written can be seen.
-    fn release(&mut self, _worker: u32, now: u64) -> u64 {
-        now
-    }
-
-    /// It gets a lock, or has waited for a flag: it sees what was released.
-    fn acquire(&mut self, _worker: u32, now: u64) -> u64 {
-        now
-    }
-
-    /// All workers have come to a barrier, which is both.
-    fn meet(&mut self, now: u64) -> u64 {
-        now
-    }
+    /// A worker touches memory, a flag or a counter.
+    fn touch(&mut self, worker: u32, now: u64, access: &Access);
 }
 
-/// Picoseconds, in which all times are.
-const MICROSECOND: u64 = 1_000_000;
-/// What a line of memory takes if nothing is known.
-const LINE: u64 = 1000;
-
-/// What one worker's own work takes. It is known from one thing that it did with others to the next, and spread there over
-/// the memory that it touched.
-#[derive(Debug, Default)]
-struct Pace {
-    /// For each line of memory, part by part, the present one last,
-    lines: Vec<u64>,
-    /// and what a part takes in which it touched none.
-    alone: Vec<u64>,
-}
-
-impl Pace {
-    fn of(events: &[Event]) -> Self {
-        let mut pace = Self::default();
-        let mut lines = 0;
-        for event in events {
-            match *event {
-                Event::Read(at, bytes) | Event::Write(at, bytes) => lines += lines_of(at, bytes),
-                Event::Work(microseconds) => {
-                    let work = microseconds * MICROSECOND;
-                    pace.lines.push(work / lines.max(1));
-                    pace.alone.push(if lines == 0 { work } else { 0 });
-                    lines = 0;
-                }
-                _ => {}
-            }
-        }
-        if pace.lines.is_empty() {
-            pace.lines.push(LINE);
-        }
-        pace.lines.reverse();
-        pace.alone.reverse();
-        pace
-    }
-
-    fn line(&self) -> u64 {
-        self.lines.last().copied().unwrap_or(0)
-    }
-
-    /// A part ends.
-    fn next(&mut self) -> u64 {
-        self.lines.pop();
-        self.alone.pop().unwrap_or(0)
-    }
-}
-
-/// What all workers do by themselves, in picoseconds.
-pub(crate) fn work(workers: &[Vec<Event>]) -> u64 {
-    let of = |event: &Event| match *event {
-        Event::Work(microseconds) => microseconds * MICROSECOND,
-        _ => 0,
-    };
-    workers.iter().flatten().map(of).sum()
-}
-
-/// Lines of memory in which some bytes are, as it is walked through by pages.
-fn lines_of(at: u64, bytes: u64) -> u64 {
-    let (first, last) = (at / LINE_BYTES, (at + bytes).div_ceil(LINE_BYTES));
-    last - first
-}
-
-/// Memory that a worker touches.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Access {
-    pub(crate) range: Range<u64>,
-    pub(crate) writes: bool,
-}
-
-impl Access {
-    fn word(at: u64, writes: bool) -> Self {
-        let range = at..at + 8;
-        Self { range, writes }
-    }
-
-    /// Whether it is to memory, and not to a flag or a counter.
-    pub(crate) fn is_to_memory(&self) -> bool {
-        self.range.start < COUNTERS
-    }
-}
+/// A worker cannot go on now.
+struct Waits;
 
 #[derive(Debug, Default)]
 struct Lock {
@@ -142,10 +37,7 @@ struct Flag {
 
 struct Schedule<'e> {
     /// What each worker has yet to do.
-    rest: Vec<&'e [Event]>,
-    /// Bytes that each has touched of what it does now.
-    done: Vec<u64>,
-    paces: Vec<Pace>,
+    scripts: Vec<Script<'e>>,
     /// Who can go on, and when.
     ready: BinaryHeap<Reverse<(u64, u32)>>,
     /// Who has come to the barrier.
@@ -155,11 +47,13 @@ struct Schedule<'e> {
 }
 
 /// Does what all workers did, in order of time; returns when the last one ends.
-pub(crate) fn run(workers: &[Vec<Event>], watch: &mut impl Watch) -> Result<u64, Stuck> {
+pub(crate) fn run(workers: &[Vec<Event>], watch: &mut impl Watch) -> Result<u64, Error> {
+    let paces: Vec<_> = workers.iter().map(|events| paces(events)).collect();
+    let scripts = workers.iter().zip(&paces);
     let mut schedule = Schedule {
-        rest: workers.iter().map(Vec::as_slice).collect(),
-        done: vec![0; workers.len()],
-        paces: workers.iter().map(|events| Pace::of(events)).collect(),
+        scripts: scripts
+            .map(|(events, paces)| Script::new(events, paces))
+            .collect(),
         ready: (0..workers.len())
             .map(|it| Reverse((0, it as u32)))
             .collect(),
@@ -174,84 +68,79 @@ pub(crate) fn run(workers: &[Vec<Event>], watch: &mut impl Watch) -> Result<u64,
             schedule.ready.push(Reverse((next, worker)));
         }
     }
-    let waiting = schedule.rest.iter().filter(|rest| !rest.is_empty()).count();
+    let waiting = schedule.scripts.iter().filter(|it| !it.is_over()).count();
     match waiting {
         0 => Ok(end),
-        _ => Err(Stuck { waiting }),
+        _ => Err(Error::Stuck { waiting }),
     }
 }
 
 impl Schedule<'_> {
     /// Does the next thing that a worker did; returns when it goes on, unless it ends or waits for others.
     fn step(&mut self, now: u64, worker: u32, watch: &mut impl Watch) -> Option<u64> {
-        let (event, rest) = self.rest[worker as usize].split_first()?;
-        let next = match *event {
-            Event::Read(at, bytes) | Event::Write(at, bytes) => {
-                let done = std::mem::take(&mut self.done[worker as usize]);
-                let page_end = (at + done + 1).next_multiple_of(PAGE_BYTES);
-                let end = bytes.min(page_end - at);
-                let access = Access {
-                    range: at + done..at + end,
-                    writes: matches!(event, Event::Write(..)),
-                };
-                let work = lines_of(at + done, end - done) * self.paces[worker as usize].line();
-                let next = watch.touch(worker, now, &access) + work;
-                if end < bytes {
-                    self.done[worker as usize] = end;
-                    return Some(next);
-                }
-                next
+        let mut script = self.scripts[worker as usize].clone();
+        let next = match script.next()? {
+            Action::Touch(access, work) => {
+                watch.touch(worker, now, &access);
+                Some(now + work)
             }
-            Event::Race(at) => watch.touch(worker, now, &Access::word(at, true)),
-            Event::Count(counter, _) => {
-                let word = COUNTERS + 8 * u64::from(counter);
-                watch.touch(worker, now, &Access::word(word, true))
+            Action::Work(work) => Some(now + work),
+            Action::Other(Event::Meet | Event::EndPhase) => {
+                self.meet(now, worker);
+                None
             }
-            Event::Work(_) => now + self.paces[worker as usize].next(),
+            Action::Other(event) => {
+                // Who has to wait looks again when it is woken.
+                let touched = self.synchronise(now, worker, event).ok()?;
+                touched.iter().for_each(|it| watch.touch(worker, now, it));
+                Some(now)
+            }
+        };
+        self.scripts[worker as usize] = script;
+        next
+    }
+
+    /// Does something with others; returns which word that touches.
+    fn synchronise(
+        &mut self,
+        now: u64,
+        worker: u32,
+        event: Event,
+    ) -> Result<Option<Access>, Waits> {
+        let word =
+            |first, number: u32, writes| Some(Access::word(first + 8 * u64::from(number), writes));
+        Ok(match event {
+            Event::Race(at) => Some(Access::word(at, true)),
+            Event::Count(counter, _) => word(COUNTERS, counter, true),
             Event::Raise(flag, value) => {
-                let released = watch.release(worker, now);
-                let word = Access::word(FLAGS + 8 * u64::from(flag), true);
-                let next = watch.touch(worker, released, &word);
-                self.raise(next, flag, value);
-                next
+                self.raise(now, flag, value);
+                word(FLAGS, flag, true)
             }
             Event::Await(flag, least) => {
                 let state = self.flags.entry(flag).or_default();
                 if state.value < least {
-                    // It looks again once that is so.
                     state.waiting.push((least, worker));
-                    return None;
+                    return Err(Waits);
                 }
-                let acquired = watch.acquire(worker, now);
-                let word = Access::word(FLAGS + 8 * u64::from(flag), false);
-                watch.touch(worker, acquired, &word)
+                word(FLAGS, flag, false)
             }
             Event::Lock(lock) => {
                 let lock = self.locks.entry(lock).or_default();
-                if lock.is_taken {
-                    // It looks again once it is free.
+                if std::mem::replace(&mut lock.is_taken, true) {
                     lock.waiting.push_back(worker);
-                    return None;
+                    return Err(Waits);
                 }
-                lock.is_taken = true;
-                watch.acquire(worker, now)
+                None
             }
             Event::Unlock(lock) => {
-                let next = watch.release(worker, now);
                 let lock = self.locks.entry(lock).or_default();
                 lock.is_taken = false;
                 let woken = lock.waiting.pop_front();
-                self.ready.extend(woken.map(|woken| Reverse((next, woken))));
-                next
+                self.ready.extend(woken.map(|woken| Reverse((now, woken))));
+                None
             }
-            Event::Meet | Event::EndPhase => {
-                self.rest[worker as usize] = rest;
-                self.meet(now, worker, watch);
-                return None;
-            }
-        };
-        self.rest[worker as usize] = rest;
-        Some(next)
+            _ => None,
+        })
     }
 
     fn raise(&mut self, now: u64, flag: u32, value: u64) {
@@ -264,13 +153,11 @@ impl Schedule<'_> {
     }
 
     /// The last one to come is the latest, as all is done in order of time.
-    fn meet(&mut self, now: u64, worker: u32, watch: &mut impl Watch) {
+    fn meet(&mut self, now: u64, worker: u32) {
         self.met.push(worker);
-        if self.met.len() == self.rest.len() {
-            let opens = watch.meet(now);
+        if self.met.len() == self.scripts.len() {
             let all = self.met.drain(..);
-            self.ready
-                .extend(all.map(|worker| Reverse((opens, worker))));
+            self.ready.extend(all.map(|worker| Reverse((now, worker))));
         }
     }
 }
@@ -283,13 +170,12 @@ mod tests {
     struct Order(Vec<(u32, u64)>);
 
     impl Watch for Order {
-        fn touch(&mut self, worker: u32, now: u64, access: &Access) -> u64 {
+        fn touch(&mut self, worker: u32, _: u64, access: &Access) {
             self.0.push((worker, access.range.start));
-            now
         }
     }
 
-    fn order(workers: &[Vec<Event>]) -> Result<Vec<(u32, u64)>, Stuck> {
+    fn order(workers: &[Vec<Event>]) -> Result<Vec<(u32, u64)>, Error> {
         let mut order = Order(Vec::new());
         let end = run(workers, &mut order)?;
         assert!(end > 0, "work takes time");
@@ -334,6 +220,6 @@ mod tests {
     #[test]
     fn who_waits_for_ever_is_told_of() {
         let wrong = [vec![Event::Await(1, 1), Event::EndPhase], vec![]];
-        assert_eq!(order(&wrong), Err(Stuck { waiting: 1 }));
+        assert_eq!(order(&wrong), Err(Error::Stuck { waiting: 1 }));
     }
 }

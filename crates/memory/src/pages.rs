@@ -107,4 +107,12 @@ impl team::View for View {
     fn apply(&mut self, diff: &PageDiff<'_>) {
         self.apply(diff);
     }
+
+    fn store(&mut self, page: PageNumber, at: usize, bytes: &[u8]) {
+        self.store(page, at, bytes);
+    }
+
+    fn drop_twins(&mut self) {
+        self.drop_twins();
+    }
 }

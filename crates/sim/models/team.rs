@@ -270,7 +270,7 @@ impl Team {
             .map(|station| station.peer.rank().0)
             .collect();
         let known = |home: &plurix_protocol::team::Sharing| {
-            let is_known = |rank: &u16| home.copies >> rank & 1 == 1;
+            let is_known = |rank: &u16| home.copies.contains(Rank(*rank));
             copies.iter().all(is_known) && (copies.is_empty() || !home.is_unseen)
         };
         let is_right = homes.len() == 1 && homes.iter().all(known);

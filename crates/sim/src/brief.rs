@@ -215,7 +215,8 @@ fn tell_sequential(message: &SequentialMessage, f: &mut fmt::Formatter<'_>) -> f
         SequentialMessage::Renewed(pages) => write!(f, "copies anew of {}", Runs(&[pages.run])),
         SequentialMessage::Grant(grant) => {
             let (run, content) = (Runs(&[grant.pages.run]), grant.content);
-            write!(f, "grants {run}, {content:?}, copies {:#b}", grant.copies)
+            let copies: Vec<u16> = grant.copies.iter().map(|rank| rank.0).collect();
+            write!(f, "grants {run}, {content:?}, copies at {copies:?}")
         }
         SequentialMessage::Drop { run, heir } => write!(f, "drop {} for {heir}", Runs(&[*run])),
         SequentialMessage::Dropped(run) => write!(f, "dropped {}", Runs(&[*run])),

@@ -229,9 +229,11 @@ pub enum Mark {
         PushBeforeRelease = "page sent anew too early",
         /// A team lost a member, and another one began.
         TeamBeganAgain = "team began again",
-        /// A worker stored again what it had stored, in place of computing it.
-        StoredAgain = "phase stored again",
-        /// A worker had a lock or a counter in the order that was logged.
+        /// The workers of a station stayed where they were.
+        WorkersStayed = "workers stayed",
+        /// What a worker had stored was taken from its log.
+        StoredAgain = "stored again",
+        /// Its history had a lock in the order that was logged.
         OrderFollowed = "order followed",
         /// A team went on from a recovery line.
         WentOnFromLine = "team went on from a line",

@@ -184,14 +184,20 @@ canaries! {
     ForgetLostLine = "forget-lost-line", one in 1;
     /// A page that was overheard is taken by its number, though it may be older than the line.
     TrustNumber = "trust-number", one in 1;
-    /// A phase in which workers raced is stored again as if it would be the same.
+    /// A worker races, and the log does not say so.
     LogRace = "log-race", one in 1;
     /// A worker that repeats a phase takes a lock as soon as it is free, and not in the order that was logged.
     ReceiveOutOfOrder = "receive-out-of-order", one in 1;
     /// A lock goes back before the coordinator is told who has had it.
     NoteLate = "note-late", one in 1;
-    /// Who lives stores again what it had stored in an earlier phase.
-    StoreOtherPhase = "store-other-phase", one in 1;
+    /// A station gets a lock, and is not told who has had it before.
+    GrantUntold = "grant-untold", one in 1;
+    /// What a worker has stored since it last met others is forgotten when a station is lost.
+    ForgetLastStores = "forget-last-stores", one in 1;
+    /// Bytes that were lent are logged although their page has not come.
+    LogAbsentPage = "log-absent-page", one in 1;
+    /// Workers that have stayed go on while their memory is in the past.
+    LiftEarly = "lift-early", one in 1;
 }
 
 impl Canary {
@@ -240,7 +246,10 @@ impl Canary {
                 | Self::LogRace
                 | Self::ReceiveOutOfOrder
                 | Self::NoteLate
-                | Self::StoreOtherPhase
+                | Self::GrantUntold
+                | Self::ForgetLastStores
+                | Self::LogAbsentPage
+                | Self::LiftEarly
         )
     }
 

@@ -13,6 +13,7 @@
 //! - [`digest`]: what names the bytes of a page.
 //! - [`message`]: what stations and the leader say.
 //! - [`policy`]: what an owner of a cluster chooses.
+//! - [`rank_set`]: some stations of a team.
 //! - [`record`]: what the commit log holds.
 //! - [`redo`]: what it writes to pages that are not in memory.
 //! - [`servers`]: who the page servers of a cluster are.
@@ -30,6 +31,7 @@ pub mod latencies;
 pub mod line_pages;
 pub mod message;
 pub mod policy;
+pub mod rank_set;
 pub mod record;
 pub mod redo;
 pub mod servers;
@@ -42,6 +44,7 @@ pub use policy::{
     CheckpointStrategy, Coherence, Compression, Consistency, Durability, Snooping,
     StationCheckpoints, UdpAddress,
 };
+pub use rank_set::RankSet;
 pub use write_set::{Run, Section, Sections, WriteSet, WriteSetBuilder};
 
 /// Why bytes could not be decoded.

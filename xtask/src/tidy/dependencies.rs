@@ -35,8 +35,8 @@ const LAW: [(&str, &[&str]); 21] = [
     // Linked into programs: neither a page server nor a command.
     ("crates/capi", &["plurix", "programs"]),
     ("crates/apps", &["plurix", "programs"]),
-    // It needs nothing but what was recorded.
-    ("crates/estimate", &["plurix"]),
+    // It plays what was recorded on the protocols alone.
+    ("crates/estimate", &["plurix", "protocol", "wire"]),
     // Which runs to make and what follows from them: it starts none.
     ("crates/compare", &["estimate"]),
     (

@@ -18,7 +18,9 @@ done again, at once and without the program's own computations.
 Examples:
   plurix record jacobi --workers 4 --out trace
   plurix run replay trace --stations 4 --model sequential
-  plurix run replay trace --stations 2 --workers 2 --checkpoint log --every 100ms --kill 1@300ms"
+  plurix run replay trace --stations 2 --workers 2 --checkpoint log --every 100ms --kill 1@300ms
+  plurix replay trace --simulate --stations 1000
+      in the simulator; see 'plurix simulate --help'"
 )]
 pub struct Options {
     /// The trace
@@ -49,12 +51,8 @@ pub(crate) fn new(
     let trace = Trace::decode(&encoded)
         .map_err(|error| AppError::Input(format!("{}: {error}", options.trace.display())))?;
     let workers = places.stations as usize * usize::from(options.team.workers);
-    let recorded = trace.workers.len();
-    if workers > recorded || !recorded.is_multiple_of(workers) {
-        return Err(AppError::Input(format!(
-            "the trace has {recorded} workers, which {workers} cannot share equally; change --stations or --workers"
-        )));
-    }
+    // The team says what is wrong with a number that it cannot have.
+    let trace = trace.for_workers(workers.clamp(1, u16::MAX.into()));
     TeamApp::new(Replay { trace }, options.team, places)
 }
 

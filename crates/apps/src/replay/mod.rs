@@ -6,13 +6,14 @@
 //! ```
 //!
 //! `format.rs` has the file, which is documented in docs/file-format.md. Programs that know nothing of Plurix are recorded by
-//! their page faults: `native.rs`.
+//! their page faults: `native.rs`. `resize.rs` makes a trace one of more or fewer workers.
 
 mod app;
 mod command;
 mod format;
 mod native;
 mod player;
+mod resize;
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! The player: each worker does what one of the recorded ones did, or several of them in turn, phase by phase. Of memory it
+//! The player: each worker does what one of the recorded ones did, phase by phase. Of memory it
 //! reads a byte of each line that the program was lent, and changes one of each that it was lent to be changed.
 
 use std::ops::Range;
@@ -8,7 +8,7 @@ use plurix::team::{Event, Program, Region, Setup, Turn, Worker};
 
 use super::Replay;
 
-const LINE_BYTES: usize = 64;
+pub(super) const LINE_BYTES: usize = 64;
 pub(super) const PAGE_BYTES: usize = 4096;
 
 /// What a recorded worker has of the memory.
@@ -41,43 +41,28 @@ impl Program for Replay {
     }
 
     fn phase(&self, worker: &mut Worker<'_>, memory: &Region<u8>, phase: u64) -> Result<Turn<u64>> {
-        let (index, count) = (worker.index(), worker.count());
-        let of_worker = self.trace.workers.iter().enumerate();
-        let of_worker = of_worker.skip(index).step_by(count);
+        let events = &self.trace.workers[worker.index()];
         if phase == self.trace.phases() {
-            let played: usize = of_worker.map(|(_, events)| events.len()).sum();
-            return Ok(Turn::Done(worker.reduce(played as u64, |a, b| a + b)?));
+            return Ok(Turn::Done(
+                worker.reduce(events.len() as u64, |a, b| a + b)?,
+            ));
         }
-        let mut parts: Vec<(Share, &[Event])> = of_worker
-            .map(|(recorded, events)| {
-                let line = recorded % (PAGE_BYTES / LINE_BYTES);
-                let share = Share {
-                    memory: *memory,
-                    line: self.trace.is_by_page.then_some(line),
-                };
-                let mut phases = events.split(|event| *event == Event::EndPhase);
-                (share, phases.nth(phase as usize).unwrap_or_default())
-            })
-            .collect();
-        // Those whom this worker plays meet all others at once.
-        loop {
-            let mut meets = false;
-            for (share, events) in &mut parts {
-                let end = events.iter().position(|event| *event == Event::Meet);
-                let (now, then) = events.split_at(end.unwrap_or(events.len()));
-                play(worker, *share, now)?;
-                meets |= !then.is_empty();
-                *events = then.get(1..).unwrap_or_default();
-            }
-            if !meets {
-                return Ok(Turn::Next);
-            }
-            worker.barrier()?;
-        }
+        let line = worker.index() % (PAGE_BYTES / LINE_BYTES);
+        let share = Share {
+            memory: *memory,
+            line: self.trace.is_by_page.then_some(line),
+        };
+        let mut phases = events.split(|event| *event == Event::EndPhase);
+        play(
+            worker,
+            share,
+            phases.nth(phase as usize).unwrap_or_default(),
+        )?;
+        Ok(Turn::Next)
     }
 }
 
-/// Plays what one worker did between two barriers.
+/// Plays what one worker did in a phase.
 fn play(worker: &mut Worker<'_>, share: Share, events: &[Event]) -> Result<()> {
     let mut events = events;
     while let [event, rest @ ..] = events {
@@ -93,6 +78,7 @@ fn play(worker: &mut Worker<'_>, share: Share, events: &[Event]) -> Result<()> {
                     Ok(0_u8)
                 })?;
             }
+            Event::Meet => worker.barrier()?,
             Event::Raise(flag, value) => worker.raise(flag, value)?,
             Event::Await(flag, least) => worker.wait_raised(flag, least)?,
             ref event => touch(worker, share, event)?,
@@ -121,11 +107,11 @@ fn touch(worker: &Worker<'_>, share: Share, event: &Event) -> Result<()> {
         // Where workers cannot race, a counter of the team is the same to the others.
         Event::Race(at) => drop(worker.fetch_add(at as u32, 1)?),
         Event::Count(counter, value) => drop(worker.fetch_add(counter, value)?),
-        Event::Lock(_) | Event::Raise(..) | Event::Await(..) => {
+        Event::Lock(_) | Event::Raise(..) | Event::Await(..) | Event::Meet => {
             let why = "it takes a lock, or waits, while it has another lock: that is not played";
             return Err(worker.abort(why));
         }
-        Event::Meet | Event::EndPhase | Event::Unlock(_) | Event::Work(_) => {}
+        Event::EndPhase | Event::Unlock(_) | Event::Work(_) => {}
     }
     Ok(())
 }

@@ -16,8 +16,8 @@ pub struct TeamArguments {
     /// What one page fault fetches, in KiB: 4, 8, 16, 32 or 64. For weak and sequential memory [default: what the program has chosen]
     #[arg(long, value_name = "KIB", value_parser = parse_unit)]
     pub unit: Option<u8>,
-    /// Stations keep what their workers have stored since the newest recovery line: when one of them is lost, only its workers compute
-    /// again. For weak and sequential memory
+    /// Stations keep what their workers have stored since the newest recovery line: when one of them is lost, only its successor
+    /// computes again, and the others wait where they are. For weak and sequential memory
     #[arg(long)]
     pub logging: bool,
     /// Believe the result, instead of checking it by what may take longer than the run

@@ -3,7 +3,7 @@
 use super::Sources;
 use super::deaths::{best_intervals, recovery};
 use super::designs::ranking;
-use super::machines::dominoes;
+use super::machines::{dominoes, scaling};
 use super::page::{list, ms, percent, phrase};
 use crate::questions::{Runs, Study, TIME, ranked};
 use crate::statistics::Estimate;
@@ -19,6 +19,7 @@ pub(super) fn findings(sources: &Sources<'_, '_>) -> Vec<String> {
     let found = [
         sources.checkpoints.and_then(cheapest),
         sources.designs.and_then(fastest),
+        scaling(sources.estimated),
         Some(deaths.join(" ")).filter(|text| !text.is_empty()),
     ];
     let mut found: Vec<String> = found.into_iter().flatten().collect();

@@ -1,10 +1,10 @@
 //! What is simulated from recordings and not measured: more machines, and other ways to take checkpoints; and how well that
 //! agrees with real runs where there are both.
 
-use plurix_estimate::{Model, Strategy};
+use plurix_estimate::{Model, Speed, Strategy};
 
 use super::designs::speed_up;
-use super::page::{Page, cell, number, row};
+use super::page::{Page, cell, list, number, row};
 use super::plot::{Curve, Plot};
 use crate::estimated::Estimated;
 use crate::questions::Study;
@@ -39,6 +39,31 @@ pub(super) fn dominoes(estimated: &[Estimated]) -> Option<String> {
     ))
 }
 
+/// The most that more machines bring on each memory.
+pub(super) fn scaling(estimated: &[Estimated]) -> Option<String> {
+    let best = |(at, model): (usize, &Model)| {
+        let far = estimated.iter().filter(|it| !it.is_near);
+        let speed_ups = far.filter_map(|it| Some((it, simulated_speed_up(estimated, it, at)?)));
+        let (case, most) = speed_ups.max_by(|a, b| a.1.total_cmp(&b.1))?;
+        let (name, program, stations) = (model.name(), &case.program, case.stations);
+        Some(format!(
+            "{most:.1} times as fast on {name} memory ({program}, {stations} stations)"
+        ))
+    };
+    let best: Vec<String> = Model::ALL.iter().enumerate().filter_map(best).collect();
+    (!best.is_empty()).then(|| {
+        format!(
+            "On simulated machines the same problems are at best {}, against one station.",
+            list(&best)
+        )
+    })
+}
+
+/// That of the model at this place, if the program can run on it.
+fn speed(case: &Estimated, at: usize) -> Option<&Speed> {
+    case.speeds.iter().find(|it| it.model == Model::ALL[at])
+}
+
 /// How many times as fast as one station a case is on the model at this place. More workers do more in all, so one station is
 /// taken to do the least that any recording of the program has.
 fn simulated_speed_up(all: &[Estimated], case: &Estimated, at: usize) -> Option<f64> {
@@ -48,7 +73,7 @@ fn simulated_speed_up(all: &[Estimated], case: &Estimated, at: usize) -> Option<
     let works = same
         .flat_map(|it| &it.speeds)
         .map(|it| it.seconds * it.speed_up);
-    Some(works.reduce(f64::min)? / case.speeds.get(at)?.seconds)
+    Some(works.reduce(f64::min)? / speed(case, at)?.seconds)
 }
 
 pub(super) fn write(page: &mut Page, estimated: &[Estimated], studies: &[Study<'_>]) {
@@ -60,20 +85,19 @@ pub(super) fn write(page: &mut Page, estimated: &[Estimated], studies: &[Study<'
     page.heading("How fast would they be on more machines? (simulated)");
     page.paragraph(
         "What the workers of each program did to shared memory was recorded, with the time that they computed in between. The \
-         simulator plays that with each of them as a station on a machine of its own, on one network (10 Gbit/s, 30 µs there and \
-         back). The problem stays the same size, and is small for many stations. Given is how many times as fast they are as one station, and what they send.",
+         protocols of Plurix play that in virtual time, with each worker as a station on a machine of its own and one more for the page \
+         server, on one network (10 Gbit/s, 30 µs there and back). Each message takes what its real frame would, and a page fault 3.3 µs. Stores \
+         count as changes whatever they write, and the page server's disk takes no time. The problem stays the same size, and is small for many stations. Given is how many times as fast they are as one station, and what they send.",
     );
     let speed_up = |it: &Estimated, at| simulated_speed_up(estimated, it, at);
     let names = Model::ALL.map(Model::name);
     page.figure(plots(&far, &names, "speed-up", speed_up));
     let rows = far.iter().map(|it| {
-        let speeds = it.speeds.iter().enumerate();
-        let cells = speeds.filter_map(|(at, speed)| {
-            Some(format!(
-                "{}\n{}",
-                number(speed_up(it, at)?),
-                megabytes(speed.bytes)
-            ))
+        let cells = (0..names.len()).map(|at| match (speed_up(it, at), speed(it, at)) {
+            (Some(speed_up), Some(speed)) => {
+                format!("{}\n{}", number(speed_up), megabytes(speed.bytes))
+            }
+            _ => "–".to_owned(),
         });
         row(&[&it.program, &it.stations.to_string()], cells)
     });

@@ -57,6 +57,8 @@ fn estimated(stations: u16) -> Estimated {
         is_near: stations == 2,
         speeds: vec![Speed {
             model: Model::Weak,
+            lines: 0,
+            again: 0,
             // With more threads, the recording has more work.
             seconds: 2.0 / f64::from(stations).sqrt(),
             speed_up: 0.75 * f64::from(stations),

@@ -1,27 +1,37 @@
-//! How fast a recorded program would be on many machines, by the model of its memory.
+//! How fast a recorded program is on many machines: the state machines of Plurix play it, in virtual time.
 //!
-//! Each station moves pages as it does in Plurix, so that misses, messages and bytes are counted. What they cost follows
-//! from a network: a message takes half a round trip, its receiver works a little for it, and what a station sends waits
-//! behind what it sent before. So a page that all others want at once makes them wait in line.
+//! ```text
+//!   script ──► worker ──► team: a Peer at each station ─────────────┬──► network: what messages take
+//!                     └─► heap: Stations, and the Leader ───────────┘
+//! ```
 //!
-//! Left out are false guesses of where a page is, changes that are sent while a program runs on, and the memory of a
-//! processor, which is better used if each station has a part of the data.
+//! Each message is one that real stations would send, and as long as its frame. What that takes follows from a [`Network`]: a
+//! machine sends one message after the other, and receives them so. So whoever all others want something of makes them wait in line.
+//!
+//! Left out is what state machines do not decide. A station answers others at once, as if by a processor of its own, and the
+//! protocol's own work is that for a message and for its bytes. A trace has no values, so each store changes all of its bytes. The
+//! memory of a processor, which is better used if each station has a part of the data, is as it was for the recording.
 
+mod heap;
 mod network;
-mod sequential;
-mod weak;
+mod stored;
+mod team;
+
+use std::ops::Range;
 
 use plurix::team::Event;
+use plurix_wire::{Coherence, Consistency, PageNumber};
 use serde::{Deserialize, Serialize};
 
-use crate::schedule::{self, Access, PAGE_BYTES, Stuck, Watch};
+use crate::Error;
+use crate::script::{Access, PAGE_BYTES, Script, paces};
 pub use network::Network;
 use network::Wires;
-use sequential::Sequential;
-use weak::Weak;
 
-/// In picoseconds, in which the schedule counts.
+/// In picoseconds, in which the network counts.
 const SECOND: f64 = 1e12;
+/// Memory that a simulation may take.
+const BYTES_MAX: u64 = 8 << 30;
 
 /// What stations see of each other's stores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,11 +41,20 @@ pub enum Model {
     Weak,
     /// At once. Pages have owners, and one station alone can store to a page.
     Sequential,
+    /// When a phase has ended, which is a transaction. The page server sends its changes to all who have the pages.
+    Transactional,
+    /// The same, but changes stay with their station until somebody needs them.
+    Invalidate,
 }
 
 impl Model {
     /// All of them.
-    pub const ALL: [Self; 2] = [Self::Weak, Self::Sequential];
+    pub const ALL: [Self; 4] = [
+        Self::Weak,
+        Self::Sequential,
+        Self::Transactional,
+        Self::Invalidate,
+    ];
 
     /// Its name in commands and tables.
     #[must_use]
@@ -43,8 +62,37 @@ impl Model {
         match self {
             Self::Weak => "weak",
             Self::Sequential => "sequential",
+            Self::Transactional => "transactional",
+            Self::Invalidate => "invalidate",
         }
     }
+
+    /// About what each of so many stations knows of the others and of so many pages, in bytes.
+    fn bytes_each(self, stations: u64, pages: u64) -> u64 {
+        match self {
+            Self::Weak => 64 * stations + 4 * pages,
+            Self::Sequential => 64 * stations + 16 * pages,
+            Self::Transactional | Self::Invalidate => 400 * stations,
+        }
+    }
+}
+
+/// Recovery lines of a team on weak or sequential pages.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Lines {
+    /// From one to the next at least, in seconds.
+    pub every: f64,
+    /// Workers wait until the page server has all of one.
+    pub is_blocking: bool,
+}
+
+/// Where a program runs.
+#[derive(Debug, Clone, Copy, PartialEq, Default)]
+pub struct Cluster {
+    /// What is between its machines.
+    pub network: Network,
+    /// When lines are taken. Transactional teams have none.
+    pub lines: Option<Lines>,
 }
 
 /// How fast a program would be.
@@ -54,161 +102,144 @@ pub struct Speed {
     pub model: Model,
     /// How long it would run, in seconds.
     pub seconds: f64,
-    /// How many times as fast that is as one station.
+    /// How many times as fast that is as its work on one station.
     pub speed_up: f64,
-    /// Pages that came from another station.
+    /// Pages that came from another station, or from the page server.
     pub pages: u64,
     /// Messages.
     pub messages: u64,
     /// Bytes in them.
     pub bytes: u64,
+    /// Recovery lines that were taken.
+    pub lines: u64,
+    /// Transactions that ran again.
+    pub again: u64,
 }
 
-/// Moves pages between stations.
-trait Pages {
-    /// A station needs a page, perhaps to change so many bytes there; returns when it can go on.
-    fn touch(&mut self, wires: &mut Wires, station: u32, now: u64, page: u64, changes: u64) -> u64;
-
-    /// It lets others see what it has changed; returns when that is so.
-    fn release(&mut self, _wires: &mut Wires, _station: u32, now: u64) -> u64 {
-        now
-    }
-
-    /// It sees what was released.
-    fn acquire(&mut self, _station: u32) {}
-
-    /// All meet; returns when all changes are where they belong.
-    fn meet(&mut self, _wires: &mut Wires, now: u64) -> u64 {
-        now
-    }
+/// What was counted.
+struct Figures {
+    /// In picoseconds.
+    took: u64,
+    pages: u64,
+    messages: u64,
+    bytes: u64,
+    lines: u64,
+    again: u64,
 }
 
-struct Runner<P> {
-    pages: P,
-    wires: Wires,
-    stations: u32,
-}
-
-impl<P: Pages> Watch for Runner<P> {
-    fn touch(&mut self, station: u32, now: u64, access: &Access) -> u64 {
-        if !access.is_to_memory() {
-            // Whoever has flags and counters is asked.
-            return self.wires.ask(station, 0, now);
+impl Figures {
+    fn of<M>(took: u64, wires: &Wires<M>) -> Self {
+        let (messages, bytes) = (wires.messages.get(), wires.bytes.get());
+        Self {
+            took,
+            pages: 0,
+            messages,
+            bytes,
+            lines: 0,
+            again: 0,
         }
-        let changes = match access.writes {
-            true => access.range.end - access.range.start,
-            false => 0,
-        };
-        let page = access.range.start / PAGE_BYTES;
-        self.pages
-            .touch(&mut self.wires, station, now, page, changes)
     }
+}
 
-    fn release(&mut self, station: u32, now: u64) -> u64 {
-        self.pages.release(&mut self.wires, station, now)
-    }
-
-    fn acquire(&mut self, station: u32, now: u64) -> u64 {
-        self.pages.acquire(station);
-        self.wires.ask(station, 0, now)
-    }
-
-    fn meet(&mut self, now: u64) -> u64 {
-        let arrived = self.pages.meet(&mut self.wires, now);
-        self.wires.meet(self.stations, arrived)
-    }
+/// The page of an access, and its bytes there.
+fn place(access: &Access) -> (PageNumber, Range<usize>) {
+    let page = PageNumber((access.range.start / PAGE_BYTES) as u32);
+    let at = |offset: u64| (offset - page.offset()) as usize;
+    (page, at(access.range.start)..at(access.range.end))
 }
 
 /// What the program's own work takes, in seconds, if one station does all of it.
 #[must_use]
 pub fn work(workers: &[Vec<Event>]) -> f64 {
-    schedule::work(workers) as f64 / SECOND
+    let of = |event: &Event| match *event {
+        Event::Work(microseconds) => microseconds as f64 / 1e6,
+        _ => 0.0,
+    };
+    workers.iter().flatten().map(of).sum()
 }
 
-/// Plays what each worker did on a station of its own.
+/// Plays what each worker did on a station of its own. The same gives the same figures. `told` is called each time that a phase has
+/// ended.
 ///
 /// # Errors
-/// [`Stuck`] if the workers wait for each other, which no recorded program does.
-pub fn speed(workers: &[Vec<Event>], model: Model, network: Network) -> Result<Speed, Stuck> {
-    let stations = workers.len() as u32;
-    let wires = Wires::new(stations, network);
-    let (took, wires) = match model {
-        Model::Weak => run(workers, Weak::new(stations), wires)?,
-        Model::Sequential => run(workers, Sequential::default(), wires)?,
+/// [`Error::NotTransactional`] if the program needs another model, [`Error::TooLarge`]; the others are of a damaged trace.
+pub fn simulate(
+    workers: &[Vec<Event>],
+    model: Model,
+    cluster: Cluster,
+    told: &dyn Fn(),
+) -> Result<Speed, Error> {
+    let (stations, pages) = (workers.len() as u64, pages_of(workers)?);
+    let bytes = stations.saturating_mul(model.bytes_each(stations, pages.into()));
+    if bytes > BYTES_MAX {
+        return Err(Error::TooLarge {
+            gibibytes: bytes >> 30,
+        });
+    }
+    let paces: Vec<_> = workers.iter().map(|events| paces(events)).collect();
+    let scripts = workers.iter().zip(&paces);
+    let scripts = scripts
+        .map(|(events, paces)| Script::new(events, paces))
+        .collect();
+    let figures = match model {
+        Model::Weak => team::run(scripts, pages, Consistency::Weak, cluster, told),
+        Model::Sequential => team::run(scripts, pages, Consistency::Sequential, cluster, told),
+        Model::Transactional => heap::run(scripts, pages, Coherence::Update, cluster.network, told),
+        Model::Invalidate => {
+            heap::run(scripts, pages, Coherence::Invalidate, cluster.network, told)
+        }
     };
-    let seconds = took as f64 / SECOND;
+    let Figures {
+        took,
+        pages,
+        messages,
+        bytes,
+        lines,
+        again,
+    } = figures?;
+    let seconds = took.max(1) as f64 / SECOND;
+    let speed_up = work(workers) / seconds;
     Ok(Speed {
         model,
         seconds,
-        speed_up: work(workers) / seconds,
-        pages: wires.pages,
-        messages: wires.messages,
-        bytes: wires.bytes,
+        speed_up,
+        pages,
+        messages,
+        bytes,
+        lines,
+        again,
     })
 }
 
-fn run(workers: &[Vec<Event>], pages: impl Pages, wires: Wires) -> Result<(u64, Wires), Stuck> {
-    let stations = workers.len() as u32;
-    let mut runner = Runner {
-        pages,
-        wires,
-        stations,
-    };
-    let end = schedule::run(workers, &mut runner)?;
-    Ok((end, runner.wires))
+/// How many pages the workers need. Looks as well at what protocols take for granted: that who gives a lock back has it.
+fn pages_of(workers: &[Vec<Event>]) -> Result<u32, Error> {
+    let mut end = 1;
+    for events in workers {
+        let mut held = Vec::new();
+        for event in events {
+            match *event {
+                Event::Read(at, bytes) | Event::Write(at, bytes) => {
+                    end = end.max(at.saturating_add(bytes))
+                }
+                Event::Race(at) => end = end.max(at.saturating_add(8)),
+                Event::Lock(lock) => held.push(lock),
+                Event::Unlock(lock) if held.extract_if(.., |it| *it == lock).count() == 0 => {
+                    return Err(network::refused(
+                        "a worker gives a lock back that it does not have",
+                    ));
+                }
+                _ => {}
+            }
+        }
+    }
+    // The desk of a transactional team lies behind them.
+    let pages = u32::try_from(end.div_ceil(PAGE_BYTES))
+        .ok()
+        .filter(|pages| *pages < 1 << 28);
+    pages.ok_or(Error::TooLarge {
+        gibibytes: end >> 30,
+    })
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const PHASES: usize = 10;
-
-    /// What workers do in each phase, which takes each of them a millisecond.
-    fn phases(workers: u64, phase: impl Fn(u64) -> Vec<Event>) -> Vec<Vec<Event>> {
-        let of = |worker| {
-            let mut events = phase(worker);
-            events.extend([Event::Work(1000), Event::EndPhase]);
-            events.repeat(PHASES)
-        };
-        (0..workers).map(of).collect()
-    }
-
-    fn speeds(workers: &[Vec<Event>]) -> [Speed; 2] {
-        Model::ALL.map(|model| {
-            speed(workers, model, Network::default()).expect("the workers come to their end")
-        })
-    }
-
-    #[test]
-    fn who_shares_nothing_waits_for_nobody_but_at_barriers() {
-        let alone = phases(8, |worker| vec![Event::Write(PAGE_BYTES * worker, 4096)]);
-        for found in speeds(&alone) {
-            assert_eq!(found.pages, 0, "{found:?}");
-            // A barrier is a message there and one back for each of the others.
-            assert_eq!(found.messages, 2 * 7 * PHASES as u64, "{found:?}");
-            assert!((7.0..8.0).contains(&found.speed_up), "{found:?}");
-        }
-    }
-
-    #[test]
-    fn a_copy_is_fetched_again_once_it_is_out_of_date() {
-        let reads = |worker| match worker {
-            0 => vec![Event::Write(0, 64), Event::Read(PAGE_BYTES, 64)],
-            _ => vec![Event::Read(0, 64), Event::Read(PAGE_BYTES, 64)],
-        };
-        for found in speeds(&phases(2, reads)) {
-            // That of the first page in each phase, that of the second one once.
-            assert_eq!(found.pages, PHASES as u64 + 1, "{found:?}");
-        }
-    }
-
-    #[test]
-    fn two_that_write_one_page_take_it_from_each_other_only_where_stores_are_seen_at_once() {
-        let halves = |worker| vec![Event::Write(2048 * worker, 2048), Event::Meet];
-        let [weak, sequential] = speeds(&phases(2, halves));
-        // The home has what the other one sends it.
-        assert_eq!(weak.pages, PHASES as u64, "{weak:?}");
-        assert!(sequential.pages >= 2 * PHASES as u64 - 1, "{sequential:?}");
-    }
-}
+mod tests;

@@ -1,19 +1,35 @@
-//! What lies between stations.
+//! Virtual time, and the network between machines. Workers are futures, which wait for a time or for a message.
+//!
+//! ```text
+//!   send ──► the sender's link, one message after the other ──► the way ──► the receiver's link ──► Machines::hear
+//!                                                                                                      │
+//!   wake ─────────────────────────────────────────────────────────────────────► its worker goes on ◄───┘
+//! ```
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+
+use plurix_protocol::Time;
+use plurix_wire::frame::{self, Message};
 
 use super::SECOND;
-use crate::schedule::PAGE_BYTES;
+use crate::Error;
 
-/// Bytes of a message beside a page or changes.
-const HEAD_BYTES: u64 = 16;
+const NANOSECOND: u64 = 1000;
+/// What is due later than a day is no timer, but a protocol's word for never.
+const NEVER: Time = Time(86_400_000_000_000);
 
-/// Between each two stations, in both directions.
+/// Between each two machines, in both directions.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Network {
     /// How long a small message takes there and back, in seconds.
     pub round_trip: f64,
-    /// What a station can send, in bytes a second.
+    /// What a machine can send, and as much it can receive, in bytes a second.
     pub bandwidth: f64,
-    /// How long a station works for each message that it gets, in seconds.
+    /// How long a machine works for each message that it sends or gets, in seconds: a part of the round trip.
     pub per_message: f64,
 }
 
@@ -28,71 +44,198 @@ impl Default for Network {
     }
 }
 
-/// All messages, in picoseconds.
-#[derive(Debug)]
-pub(super) struct Wires {
-    /// Half a round trip.
-    pub(super) way: u64,
-    per_byte: u64,
-    per_message: u64,
-    /// When each station has sent what it was to send.
-    free: Vec<u64>,
-    pub(super) pages: u64,
-    pub(super) messages: u64,
-    pub(super) bytes: u64,
+/// The state machines of all stations and of the page server. Machine `n` runs worker `n`, if there is one.
+pub(super) trait Machines {
+    type Message;
+
+    fn wires(&self) -> &Wires<Self::Message>;
+
+    /// A message has come.
+    fn hear(&self, from: usize, to: usize, message: Self::Message) -> Result<(), Error>;
+
+    /// Something has happened at a machine: it sends what it has to say.
+    fn flush(&self, machine: usize) -> Result<(), Error>;
 }
 
-impl Wires {
-    pub(super) fn new(stations: u32, network: Network) -> Self {
-        let picoseconds = |seconds: f64| (seconds * SECOND) as u64;
+/// What a worker does from its beginning to its end.
+pub(super) type Life<'w> = Pin<Box<dyn Future<Output = Result<(), Error>> + 'w>>;
+
+enum Event<M> {
+    Wake,
+    /// It has come as far as the receiver's link, which takes so long for it.
+    Arrive(u64, Box<(usize, M)>),
+    Hear(Box<(usize, M)>),
+}
+
+/// By time, and then as they were entered; each with its machine.
+type Agenda<M> = BTreeMap<(u64, u64), (usize, Event<M>)>;
+
+/// A machine's connection to the switch.
+#[derive(Debug, Clone, Copy, Default)]
+struct Link {
+    /// When all has gone that it was to send,
+    sent: u64,
+    /// and all has come that has reached it.
+    received: u64,
+    /// When it was last said that its machine shall wake.
+    alarm: u64,
+}
+
+/// All that is under way. Times are in picoseconds.
+pub(super) struct Wires<M> {
+    way: u64,
+    per_byte: f64,
+    per_message: u64,
+    now: Cell<u64>,
+    events: RefCell<Agenda<M>>,
+    entered: Cell<u64>,
+    links: RefCell<Vec<Link>>,
+    frame: RefCell<Vec<u8>>,
+    pub(super) messages: Cell<u64>,
+    pub(super) bytes: Cell<u64>,
+}
+
+impl<M> Wires<M> {
+    pub(super) fn new(machines: usize, network: Network) -> Self {
+        let per_message = network.per_message.min(network.round_trip / 4.0);
         Self {
-            way: picoseconds(network.round_trip / 2.0),
-            per_byte: picoseconds(1.0 / network.bandwidth),
-            per_message: picoseconds(network.per_message),
-            free: vec![0; stations as usize],
-            pages: 0,
-            messages: 0,
-            bytes: 0,
+            way: ((network.round_trip / 2.0 - 2.0 * per_message) * SECOND) as u64,
+            per_byte: SECOND / network.bandwidth,
+            per_message: (per_message * SECOND) as u64,
+            now: Cell::new(0),
+            events: RefCell::default(),
+            entered: Cell::new(0),
+            links: RefCell::new(vec![Link::default(); machines]),
+            frame: RefCell::default(),
+            messages: Cell::new(0),
+            bytes: Cell::new(0),
         }
     }
 
-    /// A station sends some bytes; returns when they are there.
-    pub(super) fn send(&mut self, from: u32, now: u64, bytes: u64) -> u64 {
-        self.messages += 1;
-        self.bytes += bytes + HEAD_BYTES;
-        let free = &mut self.free[from as usize];
-        *free = now.max(*free) + (bytes + HEAD_BYTES) * self.per_byte + self.per_message;
-        *free + self.way
+    pub(super) fn now(&self) -> u64 {
+        self.now.get()
     }
 
-    /// A station asks another one for something small; returns when it knows.
-    pub(super) fn ask(&mut self, station: u32, other: u32, now: u64) -> u64 {
-        if station == other {
-            return now;
+    /// The same, as protocols count.
+    pub(super) fn time(&self) -> Time {
+        Time(self.now() / NANOSECOND)
+    }
+
+    /// How long the frame of a message is; nothing if no frame can hold it.
+    pub(super) fn length(&self, message: &impl Message) -> Option<u64> {
+        let mut frame = self.frame.borrow_mut();
+        frame.clear();
+        let lent = frame::encode_lending(message, &mut frame, |_| true).ok()?;
+        let lent = lent.iter().map(|lent| lent.bytes.len());
+        Some((frame.len() + lent.sum::<usize>()) as u64)
+    }
+
+    /// Sends a message of so many bytes.
+    pub(super) fn send(&self, from: usize, to: usize, message: M, bytes: u64) {
+        self.messages.update(|messages| messages + 1);
+        self.bytes.update(|sum| sum + bytes);
+        let passing = (bytes as f64 * self.per_byte) as u64 + self.per_message;
+        let link = &mut self.links.borrow_mut()[from];
+        let begin = link.sent.max(self.now());
+        link.sent = begin + passing;
+        // Its first byte is there while the last ones leave.
+        let arrival = begin + self.per_message + self.way;
+        self.enter(
+            arrival,
+            to,
+            Event::Arrive(passing, Box::new((from, message))),
+        );
+    }
+
+    /// When a machine has sent all that it was to send.
+    pub(super) fn free(&self, machine: usize) -> u64 {
+        self.links.borrow()[machine].sent
+    }
+
+    /// Has a machine look again at that time.
+    pub(super) fn wake(&self, machine: usize, at: u64) {
+        let at = at.max(self.now());
+        let alarm = std::mem::replace(&mut self.links.borrow_mut()[machine].alarm, at);
+        if alarm != at || at == self.now() {
+            self.enter(at, machine, Event::Wake);
         }
-        let asked = self.send(station, now, 0);
-        self.send(other, asked, 0)
     }
 
-    /// A station gets a page from another one. Whoever reads on has asked for the next one already.
-    pub(super) fn fetch(&mut self, station: u32, other: u32, now: u64, reads_on: bool) -> u64 {
-        self.pages += 1;
-        let asked = match reads_on {
-            true => now.saturating_sub(2 * self.way),
-            false => self.send(station, now, 0),
-        };
-        self.send(other, asked, PAGE_BYTES).max(now)
-    }
-
-    /// All tell the first one that they are there, and it tells all; returns when the last one knows.
-    pub(super) fn meet(&mut self, stations: u32, now: u64) -> u64 {
-        let mut opens = now;
-        for station in 1..stations {
-            opens = opens.max(self.send(station, now, 0));
+    /// The same, when a protocol wants it.
+    pub(super) fn wake_for(&self, machine: usize, due: Time) {
+        if due < NEVER {
+            self.wake(machine, due.0.max(self.time().0 + 1) * NANOSECOND);
         }
-        // The first one works for each arrival.
-        opens += u64::from(stations - 1) * self.per_message;
-        let told = (1..stations).map(|_| self.send(0, opens, 0)).max();
-        told.unwrap_or(opens)
     }
+
+    /// The worker of a machine does nothing that others see for so long.
+    pub(super) async fn sleep(&self, machine: usize, span: u64) {
+        let end = self.now() + span;
+        if span > 0 {
+            self.enter(end, machine, Event::Wake);
+            until(|| (self.now() >= end).then_some(())).await;
+        }
+    }
+
+    fn enter(&self, at: u64, machine: usize, event: Event<M>) {
+        let key = (at, self.entered.replace(self.entered.get() + 1));
+        self.events.borrow_mut().insert(key, (machine, event));
+    }
+
+    /// Goes on to the next thing that a machine notices: a message and who has sent it, or just the time.
+    fn next(&self) -> Option<(usize, Option<(usize, M)>)> {
+        loop {
+            let ((now, _), (machine, event)) = self.events.borrow_mut().pop_first()?;
+            self.now.set(now);
+            match event {
+                Event::Wake => return Some((machine, None)),
+                Event::Hear(message) => return Some((machine, Some(*message))),
+                Event::Arrive(passing, message) => {
+                    let link = &mut self.links.borrow_mut()[machine];
+                    link.received = link.received.max(now) + passing;
+                    self.enter(link.received, machine, Event::Hear(message));
+                }
+            }
+        }
+    }
+}
+
+/// Waits until `ready` returns something; it is asked whenever anything happens at the worker's machine.
+pub(super) async fn until<R>(mut ready: impl FnMut() -> Option<R>) -> R {
+    poll_fn(|_| ready().map_or(Poll::Pending, Poll::Ready)).await
+}
+
+/// Lets time pass until all `workers` have come to their end, or without any until nothing happens any more; returns how long that
+/// took.
+pub(super) fn play(machines: &impl Machines, workers: Vec<Life<'_>>) -> Result<u64, Error> {
+    let wires = machines.wires();
+    let (begin, mut waiting) = (wires.now(), workers.len());
+    let mut workers: Vec<_> = workers.into_iter().map(Some).collect();
+    (0..waiting).for_each(|worker| wires.wake(worker, begin));
+    let context = &mut Context::from_waker(Waker::noop());
+    while let Some((machine, message)) = wires.next() {
+        if let Some((from, message)) = message {
+            machines.hear(from, machine, message)?;
+        }
+        if let Some(Some(life)) = workers.get_mut(machine)
+            && let Poll::Ready(ended) = life.as_mut().poll(context)
+        {
+            ended?;
+            workers[machine] = None;
+            waiting -= 1;
+            if waiting == 0 {
+                break;
+            }
+        }
+        machines.flush(machine)?;
+    }
+    match waiting {
+        0 => Ok(wires.now() - begin),
+        _ => Err(Error::Stuck { waiting }),
+    }
+}
+
+/// A protocol refuses something.
+pub(super) fn refused(error: impl ToString) -> Error {
+    Error::Refused(error.to_string())
 }

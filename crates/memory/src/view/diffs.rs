@@ -59,6 +59,11 @@ impl View {
         }
     }
 
+    /// Forgets all twins.
+    pub fn drop_twins(&mut self) {
+        self.twins.of.clear();
+    }
+
     /// Whether `page` has a twin.
     #[must_use]
     pub fn has_twin(&self, page: PageNumber) -> bool {
@@ -99,6 +104,27 @@ impl View {
                 let lines: &mut [Line] = twin.as_chunks_mut().0;
                 line.apply(&mut lines[line.line]);
             }
+        }
+    }
+
+    /// Stores bytes from place `at` of a page on, in place of the program: so not into the twin. The page may be closed, or the
+    /// program at work on its other bytes.
+    ///
+    /// # Panics
+    /// If the bytes leave the page, or that lies beyond the view.
+    pub fn store(&mut self, page: PageNumber, at: usize, mut bytes: &[u8]) {
+        assert!(at + bytes.len() <= PAGE_BYTES, "bytes leave page {page}");
+        self.inner.assert_not_lent(page, true);
+        let mut at = start_of(page) + at;
+        while !bytes.is_empty() {
+            let first = at % LINE_BYTES;
+            let count = bytes.len().min(LINE_BYTES - first);
+            let mut new = [0; LINE_BYTES];
+            new[first..first + count].copy_from_slice(&bytes[..count]);
+            let changed = u64::MAX >> (LINE_BYTES - count) << first;
+            let words = self.inner.memory.line(at - first);
+            self.patcher.store(words, changed, &new);
+            (at, bytes) = (at + count, &bytes[count..]);
         }
     }
 

@@ -12,7 +12,8 @@
 //!
 //! *The protocol* never makes a reference into the program's mapping. It works on the alias, another
 //! range of addresses, by atomic words, and stores to an open page only bytes that another station
-//! changed.
+//! changed, or that it stores in place of a worker which has nothing lent. While a log is played, closed
+//! pages go through their past beneath slices that are lent, and are as before when they open.
 //!
 //! *Cells* are another kind of reference, which the registry keeps apart from the others: to atomic numbers, which
 //! any number of workers may have. [Copies](super::copies) are made by such atomics, too.

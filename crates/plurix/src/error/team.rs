@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use plurix_net::{Address, ConnectError, NetError};
 use plurix_protocol::team::Error as ProtocolError;
-use plurix_protocol::team::log::Diverged;
 use plurix_wire::message::peer::TEAM_MAX;
 use plurix_wire::message::recovery_line::LineRefusal;
 use plurix_wire::{CommitNumber, Consistency, Rank};
@@ -60,9 +59,10 @@ pub enum TeamError {
     /// The recovery line that the team went on from is gone, or this station is none of the living.
     #[error("the team's recovery line: {0}")]
     LineLost(LineRefusal),
-    /// What stations have [logged](crate::team::TeamOptions::logging) does not fit; the team forms anew, and computes it again.
-    #[error(transparent)]
-    Diverged(#[from] Diverged),
+    /// What stations have [logged](crate::team::TeamOptions::logging) does not bring the team to where this station's workers are.
+    /// It forms anew, and they begin again.
+    #[error("the team's logs do not lead to where this station's workers are, so they go back")]
+    ShortLog,
     /// Very many teams have had recovery lines since this one.
     #[error(
         "the page server has forgotten how the team goes on from its recovery line {0}, since very many \
@@ -156,6 +156,17 @@ impl TeamError {
             Self::Protocol(ProtocolError::NoRegion(page)) => Some(page.0.into()),
             _ => None,
         }
+    }
+
+    /// Whether a station was lost, or something else that the next formation can do without.
+    pub(crate) fn is_loss(&self) -> bool {
+        matches!(
+            self,
+            Self::Lost { .. }
+                | Self::LineLost(_)
+                | Self::ShortLog
+                | Self::Protocol(ProtocolError::Diverged { .. })
+        )
     }
 
     pub(crate) fn lost(rank: Rank, source: &NetError) -> Self {

@@ -27,7 +27,9 @@ pub(super) fn agree(
 ) -> Result<()> {
     let models = regions.iter().map(RegionRecord::consistency);
     let mut models = models.filter(|model| *model != Consistency::Transactional);
-    if !team.common_memory || models.any(|model| model == Consistency::Sequential) {
+    // A log needs all to happen by the protocol.
+    let is_wanted = team.common_memory && team.logging.is_none();
+    if !is_wanted || models.any(|model| model == Consistency::Sequential) {
         return Ok(());
     }
     let (bytes, is_near) = engine.with(|core| (core.peer.view().len(), core.is_near()));

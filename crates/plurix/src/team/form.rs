@@ -14,7 +14,7 @@ use plurix_protocol::team::{KeeperSettings, Peer, Settings};
 use plurix_wire::{Rank, Snooping};
 
 use super::courier::Courier;
-use super::engine::Engine;
+use super::engine::{Engine, Ties};
 use super::keeper::{LineClient, Mailbox};
 use super::mesh::Meeting;
 use super::record::{self, Formation};
@@ -112,6 +112,23 @@ pub(super) fn gather(
 ) -> Result<(Engine, Formation)> {
     // First: others need not wait for a member that cannot be one.
     let view = reserve(station, team, giving_back)?;
+    let (ties, formation) = connect(station, team, door)?;
+    let settings = Settings {
+        read_ahead: team.read_ahead,
+        ..Settings::default()
+    };
+    let peer = Peer::new(Rank(formation.rank), formation.size(), settings, view);
+    let engine = Engine::new(peer, ties, team.spin).map_err(ErrorKind::system)?;
+    engine.with(|core| core.on_failure = team.on_failure);
+    Ok((engine, formation))
+}
+
+/// The same for a station that has an engine already.
+pub(super) fn connect(
+    station: &mut Station,
+    team: &TeamOptions,
+    door: &mut Door,
+) -> Result<(Ties, Formation)> {
     let deadline = Instant::now() + team.patience.min(FOREVER);
     let credentials = station.shared.driver().options().credentials.clone();
     let (formation, mut links) = loop {
@@ -140,21 +157,20 @@ pub(super) fn gather(
             break (formation, links);
         }
     };
-    let settings = Settings {
-        read_ahead: team.read_ahead,
-        ..Settings::default()
-    };
-    let peer = Peer::new(Rank(formation.rank), formation.size(), settings, view);
     let mailbox = Mailbox::new().map_err(ErrorKind::system)?;
     // Without a page server that can be reached there is nowhere to keep them.
     let options = team.lines.filter(|_| station.reached.is_some());
     let lines = Lines::new(options, mailbox);
     let (snooping, cluster) = (station.snooping(), station.cluster());
     let courier = Courier::begin(snooping, cluster, &formation, &mut links)?;
-    let engine = Engine::new(peer, (links, courier), lines, team.spin);
-    let engine = engine.map_err(ErrorKind::system)?;
-    engine.with(|core| core.on_failure = team.on_failure);
-    Ok((engine, formation))
+    Ok((
+        Ties {
+            links,
+            courier,
+            lines,
+        },
+        formation,
+    ))
 }
 
 /// What the station's recovery lines need, unless it has no page server that can be reached.

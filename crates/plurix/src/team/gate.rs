@@ -41,12 +41,6 @@ impl Sockets {
     /// An armed gate before `links`.
     pub(super) fn new(links: &Links) -> std::io::Result<Self> {
         let sockets = epoll::create(CreateFlags::CLOEXEC)?;
-        for (rank, link) in links.iter().enumerate() {
-            if let Some(link) = link {
-                let data = EventData::new_u64(rank as u64);
-                epoll::add(&sockets, link, data, EventFlags::IN)?;
-            }
-        }
         let gate = epoll::create(CreateFlags::CLOEXEC)?;
         let bell = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         epoll::add(&gate, &bell, EventData::new_u64(0), EventFlags::IN)?;
@@ -54,12 +48,24 @@ impl Sockets {
         let once = EventFlags::IN | EventFlags::ET;
         epoll::add(&gate, &alarm, EventData::new_u64(2), once)?;
         epoll::add(&gate, &sockets, EventData::new_u64(1), OPEN)?;
-        Ok(Self {
+        let gate = Self {
             sockets,
             gate,
             bell,
             alarm,
-        })
+        };
+        gate.watch(links).map(|()| gate)
+    }
+
+    /// Is before these as well, until they are closed.
+    pub(super) fn watch(&self, links: &Links) -> std::io::Result<()> {
+        for (rank, link) in links.iter().enumerate() {
+            if let Some(link) = link {
+                let data = EventData::new_u64(rank as u64);
+                epoll::add(&self.sockets, link, data, EventFlags::IN)?;
+            }
+        }
+        Ok(())
     }
 
     /// Wakes the service after so long, whatever comes; never if there is no `span`.

@@ -149,6 +149,7 @@ impl LineClient {
 /// The thread's own.
 pub(super) struct Driver<'e> {
     engine: &'e Engine,
+    mailbox: Mailbox,
     client: &'e LineClient,
     keeper: Keeper,
     connection: Option<Connection>,
@@ -159,9 +160,10 @@ pub(super) struct Driver<'e> {
 }
 
 impl<'e> Driver<'e> {
-    pub(super) fn new(engine: &'e Engine, client: &'e LineClient) -> Self {
+    pub(super) fn new(engine: &'e Engine, mailbox: Mailbox, client: &'e LineClient) -> Self {
         Self {
             engine,
+            mailbox,
             client,
             keeper: Keeper::new(client.settings),
             connection: None,
@@ -172,8 +174,8 @@ impl<'e> Driver<'e> {
 
     /// Does what the engine wants until that has ended.
     pub(super) fn run(mut self) {
-        while !self.mailbox().is_over() {
-            for job in self.mailbox().take() {
+        while !self.mailbox.is_over() {
+            for job in self.mailbox.take() {
                 if matches!(job, Job::HandOver { .. }) {
                     self.due = Instant::now() + self.client.delay;
                 }
@@ -194,10 +196,6 @@ impl<'e> Driver<'e> {
                 Err(_) => self.disconnect(),
             }
         }
-    }
-
-    fn mailbox(&self) -> &'e Mailbox {
-        &self.engine.mailbox
     }
 
     /// Sends, collects and takes what has come; returns whether there may be more to do at once.
@@ -285,7 +283,7 @@ impl<'e> Driver<'e> {
 
     fn give_up(&self, why: TeamError) {
         self.engine.lose(why);
-        self.mailbox().end();
+        self.mailbox.end();
     }
 
     fn disconnect(&mut self) {
@@ -314,7 +312,7 @@ impl<'e> Driver<'e> {
 
     /// Sleeps until there is a job, the connection has something, or `limit` is over.
     fn sleep(&self, limit: Option<Duration>) {
-        let bell = PollFd::new(&self.mailbox().0.bell, PollFlags::IN);
+        let bell = PollFd::new(&self.mailbox.0.bell, PollFlags::IN);
         let limit = limit.and_then(|limit| Timespec::try_from(limit).ok());
         let mut both = Vec::with_capacity(2);
         both.push(bell);

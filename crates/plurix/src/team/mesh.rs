@@ -66,11 +66,12 @@ impl Meeting<'_> {
             }
             match self.listener.accept(HANDSHAKE_BYTES_MAX) {
                 // Whoever fails to say who it is, is none of the team.
-                Ok(Some(connection)) => {
-                    if let Ok(Some((rank, link))) = self.welcome(connection) {
-                        links[rank] = Some(link);
-                    }
-                }
+                Ok(Some(connection)) => match self.welcome(connection) {
+                    Ok(Some((rank, link))) => links[rank] = Some(link),
+                    // Those of a newer team ask again at once, so there may never be a pause in which to learn of it.
+                    _ if !is_current()? => return Ok(None),
+                    _ => {}
+                },
                 Ok(None) if !is_current()? => return Ok(None),
                 Ok(None) => std::thread::sleep(LOOK_AGAIN),
                 Err(source) => return Err(TeamError::from(source).into()),
@@ -154,5 +155,34 @@ impl Meeting<'_> {
             link.wait(LOOK_AGAIN)?;
         }
         Ok(is_ours.then_some((rank, link)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{SocketAddr, TcpStream};
+
+    use super::*;
+
+    #[test]
+    fn who_turns_one_after_the_other_away_still_learns_that_its_team_is_over() {
+        let listener = Listener::bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
+        let address = listener.address().unwrap();
+        for _ in 0..3 {
+            drop(TcpStream::connect(address.to_string()).unwrap());
+        }
+        let meeting = Meeting {
+            listener: &listener,
+            cluster: ClusterId::default(),
+            credentials: &Credentials::default(),
+            shares_memory: false,
+            team: 1,
+            rank: Rank(0),
+            addresses: &[address.clone(), address],
+            deadline: Instant::now() + Duration::from_secs(60),
+        };
+        assert!(meeting.meet(|| Ok(false)).unwrap().is_none());
+        let waiting = listener.accept(HANDSHAKE_BYTES_MAX).unwrap();
+        assert!(waiting.is_some(), "it has not waited until nobody came");
     }
 }

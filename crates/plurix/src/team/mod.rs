@@ -53,7 +53,8 @@ mod engine;
 mod form;
 mod gate;
 mod keeper;
-mod log;
+mod logging;
+mod membership;
 mod mesh;
 mod monitor;
 mod record;
@@ -150,7 +151,7 @@ impl<'a, 's> Setup<'a, 's> {
             heap: Some(tx),
             consistency: team.consistency,
             unit_bytes: team.unit_bytes,
-            ..Self::alone(usize::from(team.stations) * usize::from(team.workers))
+            ..Self::alone(team.workers_in_all())
         }
     }
 
@@ -271,7 +272,7 @@ pub struct TeamOptions {
     /// On one host, stations speak through memory that both map, rather than over sockets.
     pub shared_memory: bool,
     /// Stations that are all on one host have the same memory: what one stores, the others find at once, and no page is sent.
-    /// Where a region is [sequential](Consistency::Sequential), they do not.
+    /// Where a region is [sequential](Consistency::Sequential), or stations [log](Self::logging), they do not.
     pub common_memory: bool,
     /// Most pages that are asked for ahead when they are touched one after the other.
     pub read_ahead: u32,
@@ -283,9 +284,12 @@ pub struct TeamOptions {
     /// begins again.
     pub lines: Option<LineOptions>,
     /// Stations keep what their workers have stored since the newest line, and in which order all have had locks and counters: so
-    /// many bytes at most. When another one is lost, they store it again in place of computing it, and only its successor computes.
-    /// For weak and sequential regions, and programs whose phases do the same when they receive the same. A phase in which workers
-    /// race, by cells or by publishing and refreshing, is computed again with all that follows it.
+    /// many bytes at most. When another one is lost, their workers wait where they are, and only its successor computes again.
+    ///
+    /// For weak and sequential regions, and programs whose phases do the same when they receive the same. All of a slice that is
+    /// lent to be changed counts as stored, so no other worker may write there meanwhile. Workers go back after all to a phase in
+    /// which they have raced, by cells or by publishing and refreshing, or for which the log had no room. Where they
+    /// [spread](Self::spread), those that remain at their station begin their present phase anew.
     pub logging: Option<u64>,
     /// When a station is lost, workers of the others run on with whatever is in memory until their phase ends, which
     /// that may keep from ending. After so long this process ends, so that whoever watches it starts another one; by
@@ -330,6 +334,11 @@ impl TeamOptions {
             on_failure: None,
             progress: None,
         }
+    }
+
+    /// How many workers all stations have together.
+    fn workers_in_all(&self) -> usize {
+        usize::from(self.stations) * usize::from(self.workers)
     }
 
     /// With so many stations.

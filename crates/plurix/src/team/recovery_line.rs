@@ -54,7 +54,7 @@ pub(super) struct Lines {
     /// Since when workers compute without one: since the last cut, or the end of a line that they waited for.
     last: Instant,
     /// The next one shall not wait for its time.
-    pub(super) is_urgent: bool,
+    is_urgent: bool,
     succession: Succession,
     /// Lines that were taken.
     pub(super) taken: u64,
@@ -85,6 +85,11 @@ impl Lines {
         }
     }
 
+    /// Counts on where those of the formation before have ended.
+    pub(super) fn count_on(&mut self, before: &Self) {
+        (self.taken, self.pages, self.overheard) = (before.taken, before.pages, before.overheard);
+    }
+
     /// The page server has named the team, which begins.
     pub(super) fn begin_formation(&mut self, formation: u64) {
         self.succession.begin_formation(formation);
@@ -113,6 +118,11 @@ impl Lines {
     pub(super) fn is_due(&self) -> bool {
         let is_due = |options: LineOptions| self.is_urgent || self.last.elapsed() >= options.every;
         !self.succession.is_running() && self.options.is_some_and(is_due)
+    }
+
+    /// The next line shall not wait for its time, unless one is under way: a log is nearly full.
+    pub(super) fn hurry(&mut self) {
+        self.is_urgent |= !self.succession.is_running();
     }
 
     /// Whether workers are to wait for the line under way.

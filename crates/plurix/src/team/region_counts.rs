@@ -64,8 +64,18 @@ impl FromIterator<PageRun> for RegionTable {
 }
 
 impl RegionTable {
+    /// Adds a region, unless it is there.
     pub(super) fn add(&mut self, run: PageRun) {
-        self.0.push((run, RegionCounts::default()));
+        if self.at(run.first).is_none() {
+            self.0.push((run, RegionCounts::default()));
+        }
+    }
+
+    /// Keeps of how many pages the station was told, for that is counted anew.
+    pub(super) fn carry_over(&mut self, told: &[(PageRun, u64)]) {
+        for (at, counts) in self.counts(told).into_iter().enumerate() {
+            self.0[at].1 = counts;
+        }
     }
 
     /// The region of a page. There are few.
@@ -145,7 +155,7 @@ impl RegionTable {
     pub(super) fn counts(&self, told: &[(PageRun, u64)]) -> Vec<RegionCounts> {
         let told = |run: &PageRun| told.iter().find(|(region, _)| region == run);
         let regions = self.0.iter().map(|(run, counts)| RegionCounts {
-            invalidations: told(run).map_or(0, |(_, pages)| *pages),
+            invalidations: counts.invalidations + told(run).map_or(0, |(_, pages)| *pages),
             ..*counts
         });
         regions.collect()

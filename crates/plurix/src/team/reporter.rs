@@ -11,6 +11,7 @@ use zerocopy::FromZeros;
 use super::stations::Tally;
 use super::statistics::{self, Slot};
 use super::waits::{Waits, ns};
+use super::workers::Care;
 use super::{Counts, RegionCounts, TeamOptions};
 use crate::error::{ErrorKind, Result, is_of_station};
 use crate::ptr::Ptr;
@@ -71,13 +72,13 @@ struct Reported {
 }
 
 impl Reporter<'_> {
-    /// Reports now and then, until the workers have ended.
+    /// Reports now and then, until the workers have ended, and the bell with them.
     pub(super) fn report(
         &self,
         station: &mut Station,
         team: &TeamOptions,
         rank: u16,
-        ended: &Receiver<()>,
+        (bell, care): (&Receiver<()>, &mut dyn Care),
     ) -> Result<()> {
         let slot = station.transaction(|tx| statistics::slot(tx, &team.name, rank));
         let regions = station.transaction(|tx| statistics::region_slots(tx, &team.name, rank));
@@ -94,9 +95,16 @@ impl Reporter<'_> {
             statistics_due: now + STATISTICS_PERIOD,
         };
         let mut failed = None;
-        while let Err(RecvTimeoutError::Timeout) = ended.recv_timeout(last.pause()) {
+        loop {
+            match bell.recv_timeout(last.pause()) {
+                Ok(()) => care.attend(station)?,
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => break,
+            }
             let now = Instant::now();
-            if (self.counted)().is_none() {
+            if (self.counted)().is_some() {
+                failed = None;
+            } else {
                 let since = *failed.get_or_insert(now);
                 if team.end_after.is_some_and(|limit| now - since > limit) {
                     error!(target: "plurix::team", team = team.name, "a worker does not end");

@@ -1,5 +1,5 @@
-//! A station's life in a team: it meets the others, lays the program's data out, lets its workers run
-//! phase after phase, and begins anew with a new team when a station is lost.
+//! A station's life in a team: it meets the others, lets its workers run phase after phase, and begins anew with a new team when a
+//! station is lost, unless its workers can [stay](super::membership).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -9,28 +9,25 @@ use std::time::{Duration, Instant};
 use plurix_memory::{Access, Faults, Mechanism, with_fault_stack};
 use plurix_net::Address;
 use plurix_protocol::team::Consistency;
+use plurix_protocol::team::log::Log;
 use plurix_wire::message::peer::TEAM_MAX;
-use plurix_wire::message::recovery_line::{LineRefusal, RecoveryLine};
 use plurix_wire::{PageNumber, Rank};
-use tracing::{info, warn};
+use tracing::warn;
 
-use super::engine::{Core, Counts, Engine};
-use super::keeper::{self, LineClient};
-use super::log::{Log, Recorder};
-use super::record::Formation;
+use super::engine::{Counts, Engine};
+use super::logging::Recorder;
+use super::membership::{Membership, is_loss};
 use super::recovery_line::LineOptions;
-use super::region::RegionRecord;
 use super::reporter::{Counted, Reporter};
-use super::steps::{self, Stepper, Steps};
+use super::steps::Stepper;
 use super::untyped::{Kept, Typed, Untyped};
 use super::waits::{WaitClock, Waits, ns};
 use super::worker::{Memory, OnPages};
 use super::workers::{self, Ran};
 use super::{
-    Program, Setup, TeamError, TeamOptions, Turn, Worker, common, form, record, statistics,
-    transactional,
+    Program, Setup, TeamError, TeamOptions, Turn, Worker, form, record, statistics, transactional,
 };
-use crate::error::{ErrorKind, OrCorrupt as _, Result, is_of_station};
+use crate::error::{ErrorKind, Result};
 use crate::session::Options;
 use crate::station::Station;
 use crate::transaction::Transaction;
@@ -45,7 +42,7 @@ pub struct Report<T> {
     pub rank: u16,
     /// Phases of the program, those included that an earlier formation of the team has run.
     pub phases: u64,
-    /// The phase that the team went on with when it was last formed; zero if it began.
+    /// The phase that the team went on with when this station's workers last began; zero if it began with them.
     pub first_phase: u64,
     /// From the first phase to the last barrier.
     pub elapsed: Duration,
@@ -55,9 +52,9 @@ pub struct Report<T> {
     pub counts: Counts,
     /// How page faults were noticed, if the team's pages have some.
     pub mechanism: Option<Mechanism>,
-    /// How often the team has begun again, or gone back to a recovery line, because a station was lost.
+    /// How often the team has formed anew, because a station was lost.
     pub restarts: u32,
-    /// Recovery lines that were taken since the last time.
+    /// Recovery lines that were taken since then.
     pub lines: u64,
     /// Pages of this station in them,
     pub line_pages: u64,
@@ -148,44 +145,34 @@ impl Station {
             return transactional::run(self, team, program, finish);
         }
         let mut door = form::Door::open(self, team)?;
-        let mut restarts = 0;
-        let log = team.logging.map(Log::new);
-        let mut giving_back = None;
+        let (mut restarts, mut giving_back) = (0, None);
+        let mut log = team.logging.map(Log::new);
         loop {
             let (engine, formation) = form::gather(self, team, &mut door, giving_back.take())?;
-            info!(
-                target: "plurix::team",
-                team = team.name,
-                rank = formation.rank,
-                size = formation.size(),
-                "the team has formed"
-            );
             let engine = Arc::new(engine);
-            let mut end = |station: &mut Self, report: &mut Report<Kept>| {
-                report.restarts = restarts;
-                station.transaction(|tx| {
-                    finish(tx, report)?;
-                    record::end(tx, &team.name)
-                })
-            };
-            let place = (&engine, &formation, log.as_ref());
-            match live(self, place, team, program, &mut end) {
-                Ok(report) => return Ok(report),
+            if let Some(log) = log.take() {
+                engine.with(|core| core.peer.keep_log(log));
+            }
+            let mut member = Membership::new(
+                (team, program),
+                &mut door,
+                &engine,
+                formation,
+                &mut restarts,
+            );
+            let answer = live(self, &mut member, finish);
+            member.end(answer.as_ref().err());
+            match answer {
                 Err(error) if is_loss(&error) => {
                     warn!(target: "plurix::team", team = team.name, %error, "the team forms anew");
                     restarts += 1;
+                    log = engine.with(|core| core.peer.take_log());
                     giving_back = Some(give_back(engine)?);
                 }
-                Err(error) => return Err(error),
+                answer => return answer,
             }
         }
     }
-}
-
-/// Whether a station was lost, or something else that the next formation can do without.
-fn is_loss(error: &crate::Error) -> bool {
-    use TeamError::{Diverged, LineLost, Lost};
-    matches!(error.kind(), ErrorKind::Team(why) if matches!(**why, Lost { .. } | LineLost(_) | Diverged(_)))
 }
 
 /// Has a thread give the memory of a formation back, for which the kernel takes as long as for hundreds of
@@ -196,71 +183,20 @@ fn give_back(engine: Arc<Engine>) -> Result<JoinHandle<()>> {
     spawned.map_err(|error| ErrorKind::system(error).into())
 }
 
-/// What a station does when all of its workers have ended.
-type End<'e> = dyn FnMut(&mut Station, &mut Report<Kept>) -> Result<()> + 'e;
-
-/// Lives in one formation of the team, while a thread looks after its connections.
+/// Sets the team up, if nobody has, runs the workers of this station, and leaves their results.
 fn live(
     station: &mut Station,
-    (engine, formation, log): (&Arc<Engine>, &Formation, Option<&Log>),
-    team: &TeamOptions,
-    program: &dyn Untyped,
-    end: &mut End<'_>,
+    member: &mut Membership<'_>,
+    finish: &mut Finish<'_>,
 ) -> Result<Report<Kept>> {
+    let (team, engine) = (member.team, member.engine);
     let handler = Arc::new(Handler(Arc::downgrade(engine)));
     let noticed = engine.with(|core| core.peer.view_mut().on_fault(handler));
     noticed.map_err(ErrorKind::system)?;
-    let client = form::line_client(station, formation, team);
-    let mut threads = vec![spawn("plurix-team", engine, |engine| engine.serve())?];
-    if let Some(client) = client.clone() {
-        let keep = move |engine: &Engine| keeper::Driver::new(engine, &client).run();
-        threads.push(spawn("plurix-lines", engine, keep)?);
-    }
-    let place = (&**engine, client.as_ref(), formation, log);
-    let answer = work(station, place, team, program, end);
-    if let Err(error) = &answer {
-        match error.kind() {
-            // Others find this one lost, and form another team with it.
-            kind if is_of_station(kind) || is_loss(error) => engine.abandon(),
-            ErrorKind::Team(why) => engine.give_up((**why).clone()),
-            _ => engine.give_up(TeamError::WorkerFailed),
-        }
-    }
-    engine.end();
-    for thread in threads {
-        // A panic there has been printed; there is nothing to add.
-        let _ = thread.join();
-    }
-    answer
-}
-
-fn spawn(
-    name: &str,
-    engine: &Arc<Engine>,
-    run: impl FnOnce(&Engine) + Send + 'static,
-) -> Result<JoinHandle<()>> {
-    let engine = Arc::clone(engine);
-    let thread = std::thread::Builder::new().name(name.to_owned());
-    let spawned = thread.spawn(move || run(&engine));
-    Ok(spawned.map_err(ErrorKind::system)?)
-}
-
-/// Sets the team up, if nobody has, runs the workers of this station, and leaves their results.
-fn work(
-    station: &mut Station,
-    (engine, client, formation, log): (&Engine, Option<&LineClient>, &Formation, Option<&Log>),
-    team: &TeamOptions,
-    program: &dyn Untyped,
-    end: &mut End<'_>,
-) -> Result<Report<Kept>> {
-    let (first, steps) = lay_out(station, (engine, client, formation, log), team, program)?;
+    let first = member.begin(station)?;
     let begin = Instant::now();
     let phases = AtomicU64::new(first);
-    let start = (first, &phases);
-    // Transactions cannot be stored again.
-    let log = log.filter(|_| steps.is_none());
-    let place = (engine, formation, steps.as_ref(), log);
-    let ran = run_workers(station, place, team, program, start)?;
+    let ran = run_workers(station, member, (first, &phases))?;
     let elapsed = begin.elapsed();
     let (fine, failed): (Vec<_>, Vec<_>) = ran.into_iter().partition(Result::is_ok);
     if let Some(error) = cause(failed, engine) {
@@ -268,38 +204,44 @@ fn work(
     }
     let fine = fine.into_iter().flatten();
     let (outputs, waited): (Vec<_>, Vec<_>) = fine.unzip();
-    let stepped = steps.as_ref().map(|steps| steps.stations.tally.counts());
-    let mut report = engine.with(|core| Report {
+    let stepped = member
+        .steps
+        .as_ref()
+        .map(|steps| steps.stations.tally.counts());
+    let report = engine.with(|core| Report {
         outputs,
-        rank: formation.rank,
+        rank: member.formation.rank,
         phases: phases.into_inner(),
         first_phase: first,
         elapsed,
         waited,
         counts: core.counts().and(&stepped.unwrap_or_default()),
         mechanism: Some(core.peer.view().mechanism()),
-        restarts: 0,
+        restarts: *member.restarts,
         lines: core.lines.taken,
         line_pages: core.lines.pages,
         overheard_pages: core.lines.overheard,
-        kept_phases: log.map_or(0, Log::kept),
+        kept_phases: core.peer.log().map_or(0, Log::kept),
     });
-    end(station, &mut report)?;
+    station.transaction(|tx| {
+        finish(tx, &report)?;
+        record::end(tx, &team.name)
+    })?;
     // Nothing of this station's is missing if others are lost now.
-    let _ = leave(engine, formation.size());
+    let _ = leave(engine, member.formation.size());
     Ok(report)
 }
 
 /// Runs the workers of this station to their ends. Meanwhile the station tells how far they are.
 fn run_workers(
     station: &mut Station,
-    (engine, formation, steps, log): (&Engine, &Formation, Option<&Steps>, Option<&Log>),
-    team: &TeamOptions,
-    program: &dyn Untyped,
+    member: &mut Membership<'_>,
     (first_phase, phases): (u64, &AtomicU64),
 ) -> Result<Vec<Result<Ran>>> {
-    let count = usize::from(team.stations) * usize::from(team.workers);
-    let crew = formation.workers(count);
+    let (team, program, engine) = (member.team, member.program, &**member.engine);
+    let (count, crew) = (team.workers_in_all(), member.crew());
+    let (steps, bench) = (member.steps.clone(), member.bench.clone());
+    let steps = steps.as_deref();
     let handle = engine.with(|core| core.peer.view().handle());
     let waits = Waits::new(crew.len());
     let counted = || {
@@ -333,7 +275,9 @@ fn run_workers(
             holds_up: team.lines.is_some_and(LineOptions::is_blocking),
             stepper: steps.map(Stepper::new),
             within: None,
-            recorder: log.map(|log| Box::new(Recorder::new(log, engine, handle.clone(), index))),
+            recorder: bench
+                .as_deref()
+                .map(|bench| Recorder::new(engine, bench, index)),
         };
         let worker = Worker {
             index,
@@ -343,12 +287,8 @@ fn run_workers(
         };
         run_phases(program, worker, engine, (first_phase, phases))
     };
-    let place = (station, formation.rank);
-    let mut give_up = || {
-        engine.abandon();
-        steps.iter().for_each(|steps| steps.stations.end());
-    };
-    workers::run(place, team, crew.clone(), &reporter, &mut give_up, &work)
+    let place = (station, member.formation.rank);
+    workers::run(place, team, crew.clone(), &reporter, member, &work)
 }
 
 /// Why workers failed, if some did: all that follows from the end of the team has that for its cause.
@@ -387,8 +327,8 @@ fn run_phases(
 ) -> Result<Ran> {
     let lives = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         with_fault_stack(|| {
-            for phase in first.. {
-                let turn = worker.run_phase(phase, |worker| program.phase(worker, phase))?;
+            for phase in worker.first_phase(first)?.. {
+                let turn = program.phase(&mut worker, phase)?;
                 let is_done = matches!(turn, Turn::Done(_));
                 if !worker.end_phase(phase, is_done)? {
                     return Err(TeamError::Disagreement.into());
@@ -421,65 +361,6 @@ fn run_phases(
     answer
 }
 
-/// Lays the program's data out, unless that was done, and tells the protocol of its regions, and of the
-/// recovery line that they begin as. Returns the first phase.
-fn lay_out(
-    station: &mut Station,
-    (engine, client, formation, log): (&Engine, Option<&LineClient>, &Formation, Option<&Log>),
-    team: &TeamOptions,
-    program: &dyn Untyped,
-) -> Result<(u64, Option<Steps>)> {
-    let name = &team.name;
-    let mut line = None;
-    if engine.with(|core| core.peer.rank()) == Rank(0) {
-        // All go on from the line that the first one is told of, whatever becomes of the page server.
-        if let Some((formation, found)) = client.map(ask).transpose()? {
-            let mut bytes = formation.to_le_bytes().to_vec();
-            if let Some(found) = found {
-                bytes.extend_from_slice(&found.number.0.to_le_bytes());
-                bytes.extend_from_slice(&found.state);
-            }
-            line = Some(bytes);
-        }
-        set_up(station, team, program, &|_| Ok(()))?;
-    }
-    engine.meet(line)?;
-    station.latest()?;
-    let regions = station.transaction(|tx| {
-        let regions = record::regions(tx, name)?;
-        program.find_data(tx, &data_name(name))?;
-        regions.or_corrupt("team")
-    })?;
-    let phase = engine.with(Core::go_on_from_line)?;
-    common::agree(engine, formation, team, &regions)?;
-    engine.with(|core| {
-        let apart = regions.iter().all(|region| {
-            core.regions.add(region.run());
-            let region = region.protocol();
-            region.is_none_or(|region| core.peer.add_region(region))
-        });
-        match apart {
-            true => Ok(()),
-            false => Err(crate::Error::from(ErrorKind::Corrupt { what: "team" })),
-        }
-    })?;
-    let has_steps = |region: &RegionRecord| region.consistency() == Consistency::Transactional;
-    let has_steps = regions.iter().any(has_steps);
-    if has_steps && formation.rank == 0 {
-        steps::go_back(station, team, formation, phase)?;
-    }
-    let brought = engine.meet(log.and_then(|log| log.brings(phase, formation.size())))?;
-    if let Some(log) = log {
-        log.resume(phase, &brought, engine.common.get().is_some());
-    }
-    if !has_steps {
-        return Ok((phase, None));
-    }
-    station.latest()?;
-    let steps = Steps::new(station, team, formation, &regions)?;
-    Ok((phase, Some(steps)))
-}
-
 /// Lays the program's data out, and `more`, unless somebody has.
 pub(super) fn set_up(
     station: &mut Station,
@@ -506,15 +387,6 @@ pub(super) fn data_name(name: &str) -> String {
     format!("data/{name}")
 }
 
-/// What the page server calls the team that begins, and the line that it goes on from. To meet again would
-/// not bring back one that was forgotten.
-fn ask(client: &LineClient) -> std::result::Result<(u64, Option<RecoveryLine>), TeamError> {
-    client.ask().map_err(|error| match error {
-        TeamError::LineLost(LineRefusal::OtherLine(line)) => TeamError::LineForgotten(line),
-        error => error,
-    })
-}
-
 /// Brings page faults of workers to the engine.
 struct Handler(Weak<Engine>);
 
@@ -523,7 +395,7 @@ impl Faults for Handler {
         if let Some(engine) = self.0.upgrade() {
             let (begin, mut is_new) = (Instant::now(), true);
             // If the team cannot go on, the memory is open, and the worker finds out later.
-            let _ = engine.wait(|core| {
+            let _ = engine.wait_for_worker(|core| {
                 let is_first = std::mem::take(&mut is_new);
                 if is_first {
                     core.counts.faults += 1;

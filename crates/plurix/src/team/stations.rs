@@ -8,6 +8,7 @@ use plurix_net::Address;
 use plurix_wire::{PageNumber, WriteSet};
 
 use super::region_counts::RegionTable;
+use super::workers::Care;
 use super::{Counts, RegionCounts, TeamError, TeamOptions};
 use crate::error::Result;
 use crate::session::{Interrupt, Options};
@@ -100,6 +101,12 @@ impl Stations {
 
     fn joined(&self) -> MutexGuard<'_, Joined> {
         self.joined.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Care for &Stations {
+    fn give_up(&mut self) {
+        self.end();
     }
 }
 

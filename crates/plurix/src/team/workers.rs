@@ -1,7 +1,8 @@
 //! The threads of a station's workers, and what the station says of them meanwhile.
 
 use std::ops::Range;
-use std::sync::mpsc;
+use std::sync::mpsc::{self, Sender};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::TeamOptions;
@@ -14,23 +15,38 @@ use crate::station::Station;
 /// What a worker comes to, and how long it has waited.
 pub(super) type Ran = (Kept, Duration);
 
-/// Lets each worker of a crew `work` in a thread of its own, until all have ended; if the station can do no more
-/// before that, it has `give_up` end them.
+/// What the thread of a station does for its workers, beside reports.
+pub(super) trait Care {
+    /// They are about to begin. Whoever sends something here has [`attend`](Self::attend) called.
+    fn begin(&mut self, _bell: Weak<Sender<()>>) {}
+
+    /// The bell has rung.
+    fn attend(&mut self, _station: &mut Station) -> Result<()> {
+        Ok(())
+    }
+
+    /// The station can do no more: ends them.
+    fn give_up(&mut self);
+}
+
+/// Lets each worker of a crew `work` in a thread of its own, until all have ended.
 pub(super) fn run(
     (station, rank): (&mut Station, u16),
     team: &TeamOptions,
     crew: Range<usize>,
     reporter: &Reporter<'_>,
-    give_up: &mut dyn FnMut(),
+    care: &mut dyn Care,
     work: &(dyn Fn(usize, WaitClock<'_>) -> Result<Ran> + Sync),
 ) -> Result<Vec<Result<Ran>>> {
     std::thread::scope(|scope| {
-        // Nothing is sent: it is closed when the last worker ends.
-        let (running, ended) = mpsc::channel::<()>();
+        // It is closed when the last worker ends.
+        let (running, bell) = mpsc::channel();
+        let running = Arc::new(running);
+        care.begin(Arc::downgrade(&running));
         let workers: Vec<_> = crew
             .zip(reporter.waits.clocks())
             .map(|(index, waits)| {
-                let running = running.clone();
+                let running = Arc::clone(&running);
                 scope.spawn(move || {
                     let _running = running;
                     work(index, waits)
@@ -38,9 +54,9 @@ pub(super) fn run(
             })
             .collect();
         drop(running);
-        let reported = reporter.report(station, team, rank, &ended);
+        let reported = reporter.report(station, team, rank, (&bell, care));
         if reported.is_err() {
-            give_up();
+            care.give_up();
         }
         let joined = workers.into_iter().map(|worker| {
             worker

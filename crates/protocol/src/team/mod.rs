@@ -9,14 +9,14 @@
 //!   barrier that is a cut ──► cuts ── Succession, Keeper ──────────────► page server
 //! ```
 //!
-//! Beside them, [`log`] keeps what workers have stored and received, for those who need not compute it again.
+//! Beside them, [`log`] keeps what workers have stored and received, so that they need not go back when another station is lost.
 //!
 //! `pages` says what a page protocol is, and where that of another consistency model goes. Synchronisation
 //! and cuts are the same for all of them.
 //!
 //! A team lives as long as all its stations do: when one is lost, the heap goes back to the recovery line
 //! and another team goes on from there. So nothing here is sent twice, and no message is from another
-//! life: whoever has a connection has it to a station of this team.
+//! life: whoever has a connection has it to a station of this team. Only the log outlasts a team, and the workers that stay by it.
 
 mod cuts;
 pub mod log;
@@ -29,14 +29,15 @@ use std::collections::VecDeque;
 
 use plurix_wire::canary::{self, Canary};
 use plurix_wire::message::PageRun;
-use plurix_wire::message::peer::{Apart, TEAM_MAX, ToPeer, WeakMessage};
+use plurix_wire::message::peer::{Apart, ToPeer, WeakMessage};
 pub use plurix_wire::message::recovery_line::Boundary;
 use plurix_wire::message::recovery_line::{Cut, Marks};
-use plurix_wire::{Interval, PageNumber, Rank};
+use plurix_wire::{Interval, PageNumber, Rank, RankSet};
 
 use crate::Time;
 use cuts::Cuts;
 pub use cuts::{Job, Keeper, KeeperCommand, KeeperSettings, Succession, Unasked};
+use log::{Curtain, Logging};
 pub use pages::{
     Access, COUNTS, Consistency, PageTable, Placement, Region, Settings, Sharing, View,
 };
@@ -86,6 +87,15 @@ pub enum Error {
     /// A station has given the team up.
     #[error("{0} has given the team up; what it reports says why")]
     GivenUp(Rank),
+    /// A worker has done something else in a phase than the last time, so what others have [logged](log) does not fit it. The next
+    /// team computes all again.
+    #[error("worker {worker} has done something else when phase {phase} ran again")]
+    Diverged {
+        /// Which.
+        worker: usize,
+        /// When.
+        phase: u64,
+    },
 }
 
 /// The state machine of one station in its team.
@@ -100,7 +110,9 @@ pub struct Peer<V> {
     /// What others ask about pages in an interval that has not begun here.
     early: Vec<(Rank, ToPeer)>,
     /// Who needs nothing of this station any more.
-    left: u64,
+    left: RankSet,
+    /// If it keeps a log.
+    logging: Option<Box<Logging>>,
 }
 
 /// What all parts of a station know, and how they reach the others.
@@ -115,7 +127,7 @@ struct Context<V> {
     rests: bool,
     turn: Turn,
     cuts: Cuts,
-    view: V,
+    view: Curtain<V>,
     /// What it says to itself.
     inbox: VecDeque<ToPeer>,
     out: VecDeque<Command>,
@@ -144,13 +156,10 @@ impl<V: View> Peer<V> {
     /// Station `rank` of a team of `size`, which has its pages in `view`.
     ///
     /// # Panics
-    /// If there is no such rank, or the team is larger than [`TEAM_MAX`].
+    /// If there is no such rank.
     #[must_use]
     pub fn new(rank: Rank, size: u16, settings: Settings, view: V) -> Self {
-        assert!(
-            rank.0 < size && size <= TEAM_MAX,
-            "{rank} in a team of {size}"
-        );
+        assert!(rank.0 < size, "{rank} in a team of {size}");
         Self {
             context: Context {
                 rank,
@@ -160,7 +169,7 @@ impl<V: View> Peer<V> {
                 rests: false,
                 turn: Turn::new(settings.turn),
                 cuts: Cuts::default(),
-                view,
+                view: Curtain::before(view),
                 inbox: VecDeque::new(),
                 out: VecDeque::new(),
             },
@@ -169,8 +178,38 @@ impl<V: View> Peer<V> {
             sequential: SequentialPages::new(rank, size, settings),
             common: None,
             early: Vec::new(),
-            left: 0,
+            left: RankSet::default(),
+            logging: None,
         }
+    }
+
+    /// Takes the same place in the next team, with the memory of workers that were [suspended](Self::suspend). It has no regions
+    /// yet, and knows nothing of pages.
+    pub fn renew(&mut self) {
+        let Context {
+            rank,
+            size,
+            interval,
+            now: _,
+            rests,
+            turn,
+            cuts,
+            view,
+            inbox,
+            out,
+        } = &mut self.context;
+        let settings = self.weak.settings().clone();
+        (*interval, *rests) = (Interval(0), false);
+        (*turn, *cuts) = (Turn::new(settings.turn), Cuts::default());
+        view.forget_pages();
+        inbox.clear();
+        out.clear();
+        self.synchronisation = Synchronisation::new(*rank, *size);
+        self.weak = WeakPages::new(*rank, *size, settings.clone());
+        self.sequential = SequentialPages::new(*rank, *size, settings);
+        self.logging.iter_mut().for_each(|it| it.leave_team());
+        self.early.clear();
+        self.left = RankSet::default();
     }
 
     /// Its place in the team.
@@ -188,12 +227,12 @@ impl<V: View> Peer<V> {
     /// Its pages.
     #[must_use]
     pub fn view(&self) -> &V {
-        &self.context.view
+        &self.context.view.behind
     }
 
     /// Its pages, for what the protocol does not do with them.
     pub fn view_mut(&mut self) -> &mut V {
-        &mut self.context.view
+        &mut self.context.view.behind
     }
 
     /// Whether this station does something as soon as it hears what [can wait](ToPeer::can_wait) for its workers.
@@ -226,7 +265,7 @@ impl<V: View> Peer<V> {
     /// Whether a station needs nothing of this one any more; its connection may end.
     #[must_use]
     pub fn has_left(&self, rank: Rank) -> bool {
-        self.left >> rank.0 & 1 == 1
+        self.left.contains(rank)
     }
 
     fn tell_all(&mut self, message: &ToPeer) {
@@ -282,7 +321,7 @@ impl<V: View> Peer<V> {
             }
             ToPeer::FromCoordinator(_) => Err(Error::Violation(from, NO_COORDINATOR)),
             ToPeer::Leave => {
-                self.left |= 1 << from.0;
+                self.left.insert(from);
                 Ok(())
             }
             ToPeer::GiveUp => Err(Error::GivenUp(from)),

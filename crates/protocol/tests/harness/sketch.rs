@@ -144,4 +144,12 @@ impl View for Sketch {
             diff.apply(twin);
         }
     }
+
+    fn store(&mut self, page: PageNumber, at: usize, bytes: &[u8]) {
+        self.page(page).bytes[at..][..bytes.len()].copy_from_slice(bytes);
+    }
+
+    fn drop_twins(&mut self) {
+        self.pages.values_mut().for_each(|page| page.twin = None);
+    }
 }

@@ -25,6 +25,9 @@ pub(super) const CHAOS: Span = Span::from_millis(1 << 40);
 /// Of so many of a hundred teams all stations have the same memory.
 const COMMON_PERCENT: u64 = 20;
 
+/// A team that keeps logs has so many more deaths.
+const LOGGED_DEATHS: usize = 4;
+
 /// Sizes and faults of a team. If stations run transactions instead, nobody works in it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TeamPlan {
@@ -89,9 +92,21 @@ impl Plan {
         self.disk.commit_bytes_max = 4096;
         self.draw_lines(&mut Random::new(seed, Purpose::Team(5)));
         self.team.snoop = SnoopPlan::draw(&mut Random::new(seed, Purpose::Team(10)));
-        // What a race leaves may be otherwise the next time.
-        self.team.has_logs = Random::new(seed, Purpose::Team(12)).chance(40) && !self.team.has_race;
         self.team.is_common = Random::new(seed, Purpose::Team(9)).chance(COMMON_PERCENT);
+        // What a race leaves may be otherwise the next time.
+        let can_log = !self.team.has_race && !self.team.is_common;
+        let random = &mut Random::new(seed, Purpose::Team(12));
+        self.team.has_logs = can_log && random.chance(45);
+        if self.team.has_logs {
+            // Each death finds workers somewhere else.
+            let death = |_| {
+                (
+                    Span::from_micros(random.log_within(100..100_000)),
+                    Fault::CrashStation,
+                )
+            };
+            self.team.strokes.extend((0..LOGGED_DEATHS).map(death));
+        }
         if self.team.is_common {
             for region in &mut self.team.regions {
                 if region.consistency == Consistency::Sequential {

@@ -11,7 +11,9 @@ use plurix_wire::message::recovery_line::{Cut, LineAnswer, LineRefusal, Marks};
 use plurix_wire::message::{PageRun, ToLeader, ToStation};
 use plurix_wire::{CommitNumber, Rank, frame};
 
+use super::Station;
 use super::lines::TEAM;
+use super::logs::phase_of;
 use super::oracle::lines::{ORACLE, Start};
 use super::oracle::refusals::honest;
 use super::snoop::digest;
@@ -38,6 +40,8 @@ pub(super) struct Keeping {
     /// What the keeper has not seen yet.
     jobs: VecDeque<Job>,
     connection: Option<ConnectionId>,
+    /// The last cut, and the interval behind it.
+    cut: Option<(Cut, usize)>,
     /// Workers wait behind the barrier of this interval for the line under way.
     pub(super) held_up: Option<usize>,
 }
@@ -59,6 +63,7 @@ impl Keeping {
             keeper: Keeper::new(settings),
             jobs: VecDeque::new(),
             connection: None,
+            cut: None,
             held_up: None,
         }
     }
@@ -92,6 +97,7 @@ impl World {
         let here = self.keeping(station);
         here.jobs.push_back(here.succession.begin(cut, marks));
         let phase = here.succession.phase() as usize;
+        here.cut = Some((cut, phase));
         let id = (self.team.life.start.formation, cut.ordinal);
         self.team.lines.model.cut(id, phase);
         self.keep_soon(station);
@@ -264,7 +270,14 @@ impl World {
         cut: Cut,
         number: Option<CommitNumber>,
     ) -> Result<(), Violation> {
-        let here = self.keeping(station);
+        let Station {
+            peer,
+            keeping: here,
+            ..
+        } = &mut self.team.life.stations[station];
+        if let Some((_, interval)) = here.cut.filter(|it| it.0 == cut && number.is_some()) {
+            peer.forget_before(phase_of(&self.plan.team, interval));
+        }
         here.succession.end(cut, number);
         if here.succession.is_running() {
             return Ok(());

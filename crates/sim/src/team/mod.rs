@@ -13,7 +13,7 @@
 //!   a station dies --> the team ends --all are members--> the next one begins, from the newest line
 //! ```
 //!
-//! The protocol sends nothing twice, and has no state that outlives a station: so a fault is the end of
+//! The protocol sends nothing twice, and has no state that outlives a team but its logs: so a fault is the end of
 //! the team, or only time. What a team computed in the end must not depend on either.
 
 mod forgery;
@@ -89,6 +89,8 @@ struct Life {
     /// Who has given up.
     given_up: Option<usize>,
     has_ended: bool,
+    /// Its stations keep logs.
+    is_logged: bool,
 }
 
 /// A station's part of a team, and what its program has of its memory.
@@ -113,7 +115,7 @@ impl Team {
             scripts,
             life,
             lines: Lines::new(seed),
-            logs: Logs::new(&plan.team),
+            logs: Logs::new(seed),
             snoop: Snoop::new(seed),
             pace: Random::new(seed, Purpose::Team(3)),
             stirred: Time(0),
@@ -143,11 +145,7 @@ impl Life {
             if let Some(common) = &common {
                 peer.share_memory(common.clone());
             }
-            if let Some(marks) = &start.marks {
-                peer.go_on_from(marks.clone());
-            }
-            let mut regions = plan.regions.iter().cloned();
-            assert!(regions.all(|it| peer.add_region(it)), "regions are apart");
+            lay_out(&mut peer, plan, &start);
             Station {
                 peer,
                 memory,
@@ -156,8 +154,8 @@ impl Life {
                 is_told: false,
             }
         };
-        let workers = plan.worker_at.iter().enumerate();
-        let workers = workers.map(|(index, station)| Worker::new(index, *station, start.phase));
+        let workers = plan.worker_at.iter();
+        let workers = workers.map(|station| Worker::new(*station, start.phase));
         let planted = PlantedRaces::new(scripts.race);
         Self {
             number,
@@ -168,6 +166,7 @@ impl Life {
             races: Races::new(plan.worker_at.len()),
             given_up: None,
             has_ended: false,
+            is_logged: false,
             start,
         }
     }
@@ -177,6 +176,15 @@ impl Life {
         let waiting: Vec<String> = waiting.map(ToString::to_string).collect();
         waiting.join("; ")
     }
+}
+
+/// Tells a station of its team's regions, and what they begin as.
+fn lay_out(peer: &mut Peer<View>, plan: &TeamPlan, start: &Start) {
+    if let Some(marks) = &start.marks {
+        peer.go_on_from(marks.clone());
+    }
+    let mut regions = plan.regions.iter().cloned();
+    assert!(regions.all(|it| peer.add_region(it)), "regions are apart");
 }
 
 impl World {
@@ -238,15 +246,19 @@ impl World {
         let (line, phase) = (start.number, start.phase);
         let text = format_args!("team {number} begins from line {line} in interval {phase}");
         self.tell(Kind::Note, text);
-        self.team.logs.begin(phase, self.chaos);
         let (plan, heap_bytes) = (&self.plan.team, self.plan.leader.heap_bytes);
-        self.team.life = Life::new(number, plan, heap_bytes, &self.team.scripts, start);
+        let life = Life::new(number, plan, heap_bytes, &self.team.scripts, start);
+        let before = std::mem::replace(&mut self.team.life, life);
         for other in 0..plan.stations {
             for one in 0..other {
                 let connection = self.network.connect(Parties::Team([one, other]));
                 let connections = &mut self.team.life.connections;
                 connections.insert([one, other], connection);
             }
+        }
+        // Workers whose steps are left out do not do the same again.
+        if self.plan.team.has_logs && self.chaos && !self.resume_logs(before) {
+            return self.end_team();
         }
         for worker in 0..self.team.life.workers.len() {
             self.wake_worker(worker);
@@ -262,6 +274,7 @@ impl World {
         life.number += 1;
         let again = Event::Gather(life.number);
         self.network.part_team();
+        self.suspend_workers();
         self.end_keepers();
         let span = self.team.pace.micros(AGAIN_US);
         self.queue.push(self.now + span, again);

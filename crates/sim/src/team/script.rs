@@ -34,6 +34,8 @@ impl std::fmt::Display for Spot {
 pub(super) enum Step {
     Store(Spot, u8),
     Load(Spot),
+    /// Is lent a byte to be changed, and does not touch it.
+    Borrow(Spot),
     /// Loads and adds; under the lock that guards the byte.
     Add(Spot, u8),
     /// Adds to a byte of a sequential page, at once, as others may do at the same time.
@@ -71,6 +73,7 @@ impl Step {
         match self {
             Self::Store(..) => "store",
             Self::Load(_) => "load",
+            Self::Borrow(_) => "borrow",
             Self::Add(..) => "add",
             Self::AddFreely(..) => "add freely",
             Self::AddToBoth(..) => "add to both",
@@ -368,6 +371,10 @@ impl<'a> Writer<'a> {
                 let spot = self.spot(|role| role == Role::Owned(worker));
                 let value = self.value();
                 steps.extend(spot.map(|spot| Step::Store(spot, value)));
+                if self.plan.has_logs {
+                    let spot = self.spot(|role| role == Role::Owned(worker));
+                    steps.extend(spot.map(Step::Borrow));
+                }
             }
             30..60 => {
                 let is_fit = |role| role == Role::Owned(worker) || role == Role::Constant;

@@ -238,12 +238,12 @@ impl World {
             if self.team.life.workers[worker].station != station {
                 continue;
             }
-            self.pass_interval(worker);
+            let is_logged = self.team.life.is_logged;
             let it = &mut self.team.life.workers[worker];
             if is_last {
                 it.state = State::Done;
             } else {
-                it.go_on();
+                it.go_on(is_logged);
                 self.wake_worker(worker);
             }
         }

@@ -9,15 +9,13 @@
 //!   end of the script ──► AtBarrier ──released──► Runs the next one
 //! ```
 
-use std::collections::BTreeSet;
 use std::fmt;
 
 use plurix_memory::View;
 use plurix_protocol::Span;
-use plurix_protocol::team::log::Recorder;
+use plurix_protocol::team::log::{Answer, Lent};
 use plurix_protocol::team::{Access, Error, Peer, Ticket};
 use plurix_wire::SyncId;
-use plurix_wire::message::peer::Received;
 
 use super::oracle::refusals::honest;
 use super::races;
@@ -40,15 +38,10 @@ pub(super) struct Worker {
     ticket: Option<Ticket>,
     /// What it last asked for was announced.
     has_heard: bool,
-    pub(super) recorder: Recorder,
-    /// That knows of the step that it is about to take,
-    pub(super) is_recorded: bool,
-    /// and wants it to receive this, behind so many others.
-    pub(super) expected: Option<(u32, Received)>,
-    /// Where it has stored since others could last see that.
-    pub(super) stored: BTreeSet<Spot>,
-    /// If it stores again what it had stored, in place of its script.
-    pub(super) again: Option<Vec<Step>>,
+    /// What it may have stored to since its last release or acquire, if its station keeps a log.
+    pub(super) lent: Lent,
+    /// The log is told that the step which it is about to take is a race.
+    pub(super) is_racing: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,13 +59,13 @@ enum End {
     After(Span),
     /// Not now.
     Waits,
-    /// Whoever waits here for a lock, a flag or its turn must look again.
+    /// Whoever waits here for a lock or a flag must look again.
     Wakes,
 }
 
 impl Worker {
     /// This worker, which begins with this interval.
-    pub(super) fn new(index: usize, station: usize, interval: usize) -> Self {
+    pub(super) fn new(station: usize, interval: usize) -> Self {
         Self {
             station,
             interval,
@@ -81,26 +74,33 @@ impl Worker {
             held: Vec::new(),
             ticket: None,
             has_heard: false,
-            recorder: Recorder::new(index),
-            is_recorded: false,
-            expected: None,
-            stored: BTreeSet::new(),
-            again: None,
+            lent: Lent::default(),
+            is_racing: false,
         }
     }
 
-    /// Whether it has done nothing of its interval yet.
-    pub(super) fn is_at_begin(&self) -> bool {
-        self.at == 0 && !self.is_recorded
+    /// Is where a worker of the team before was in its script. Its history brings the team there.
+    pub(super) fn stay_as(&mut self, old: &mut Self) {
+        (self.at, self.has_heard, self.is_racing) = (old.at, old.has_heard, old.is_racing);
+        self.lent = std::mem::take(&mut old.lent);
     }
 
-    /// Begins its next interval.
-    pub(super) fn go_on(&mut self) {
+    /// The team's next interval begins. With a log that may be history to this worker, which goes by answers.
+    pub(super) fn go_on(&mut self, is_logged: bool) {
         self.interval += 1;
-        self.at = 0;
         self.state = State::Runs;
-        self.stored.clear();
-        self.again = None;
+        if !is_logged {
+            self.at = 0;
+        }
+    }
+
+    /// The log has done what it wished, if anything.
+    pub(super) fn take_answer(&mut self, answer: Option<Answer>) {
+        match answer {
+            Some(Answer::Brought(_)) => self.at = 0,
+            Some(_) if !self.is_racing => self.at += 1,
+            _ => {}
+        }
     }
 }
 
@@ -132,17 +132,25 @@ impl World {
         if worker.state != State::Runs {
             return Ok(());
         }
-        self.begin_interval(index);
+        let is_logged = self.team.life.is_logged;
+        if is_logged && !self.chaos {
+            // Steps are left out from here on, which no log could follow.
+            self.end_team();
+            return Ok(());
+        }
+        if is_logged && !self.step_log(index)? {
+            return Ok(());
+        }
         let worker = &self.team.life.workers[index];
         let script = &self.team.scripts.steps[index][worker.interval];
-        let steps = worker.again.as_ref().unwrap_or(script);
-        let Some(step) = steps.get(worker.at).copied() else {
-            return match self.end_interval(index)? {
-                true => self.come_to_barrier(index),
-                false => self.wait_worker(index),
-            };
+        let step = script.get(worker.at).copied();
+        let is_out = step.is_some_and(|step| self.is_left_out(index, step));
+        if is_logged && !is_out && self.wish(index, step) {
+            return Ok(());
+        }
+        let Some(step) = step else {
+            return self.come_to_barrier(index);
         };
-        let is_out = self.is_left_out(index, step);
         let end = if is_out {
             End::Done
         } else {
@@ -158,7 +166,7 @@ impl World {
         }
         let worker = &mut self.team.life.workers[index];
         worker.at += 1;
-        worker.is_recorded = false;
+        worker.is_racing = false;
         let station = worker.station;
         let span = match end {
             End::After(span) => span,
@@ -171,7 +179,7 @@ impl World {
         self.flush_peer(station)
     }
 
-    fn wait_worker(&mut self, index: usize) -> Result<(), Violation> {
+    pub(super) fn wait_worker(&mut self, index: usize) -> Result<(), Violation> {
         self.team.life.workers[index].state = State::Waits;
         self.flush_peer(self.team.life.workers[index].station)
     }
@@ -193,9 +201,6 @@ impl World {
     }
 
     fn work(&mut self, index: usize, step: Step) -> Result<End, Violation> {
-        if !self.record_step(index, step)? {
-            return Ok(End::Waits);
-        }
         match step {
             Step::Store(spot, value) => self.store(index, step, spot, |_| value),
             Step::Add(spot, value) => {
@@ -246,12 +251,13 @@ impl World {
                 self.team.life.stations[station].peer.prefetch(run);
                 Ok(End::Done)
             }
+            Step::Borrow(_) => Ok(End::Done),
             Step::Compute(span) => Ok(End::After(span)),
         }
     }
 
     /// A worker asks something of its station, which that may not refuse.
-    pub(super) fn ask<R>(
+    fn ask<R>(
         &mut self,
         index: usize,
         step: Step,
@@ -266,7 +272,7 @@ impl World {
     }
 
     /// Whether a page is open to a worker; asks for it if it is not.
-    pub(super) fn open(
+    fn open(
         &mut self,
         index: usize,
         step: Step,
@@ -340,11 +346,14 @@ impl World {
             return Ok(End::Waits);
         }
         self.watch_access(index, spot, true)?;
-        self.will_store(index, spot);
         let station = &self.team.life.stations[self.team.life.workers[index].station];
         let value = value(station.memory.load(spot)?);
         station.memory.store(spot, value)?;
         self.team.life.oracles.values.stored(spot, value);
+        if self.team.life.is_logged {
+            let who = (index, self.team.life.workers[index].interval);
+            self.team.logs.stores.stored(who, (spot, value));
+        }
         Ok(End::Done)
     }
 
@@ -376,36 +385,50 @@ impl World {
         if !self.ask(index, step, |peer| peer.acquire(lock))? {
             return Ok(End::Waits);
         }
+        self.has_lock(index, lock).map(|()| End::Done)
+    }
+
+    pub(super) fn has_lock(&mut self, index: usize, lock: SyncId) -> Result<(), Violation> {
         self.team.life.workers[index].held.push(lock);
-        self.team.life.oracles.locks.acquired(index, lock)?;
         self.team.life.races.acquire(index, lock);
-        self.note_receipt(index, step, Received::Lock(lock))?;
-        Ok(End::Wakes)
+        self.team.life.oracles.locks.acquired(index, lock)
     }
 
     fn give_back(&mut self, index: usize, step: Step, lock: SyncId) -> Result<End, Violation> {
-        let held = &mut self.team.life.workers[index].held;
-        held.retain(|held| *held != lock);
-        self.team.life.oracles.locks.released(lock);
-        self.team.life.races.release(index, lock);
+        self.gives_back(index, lock);
         self.ask(index, step, |peer| peer.unlock(lock))?;
         Ok(End::Wakes)
     }
 
+    pub(super) fn gives_back(&mut self, index: usize, lock: SyncId) {
+        let held = &mut self.team.life.workers[index].held;
+        held.retain(|held| *held != lock);
+        self.team.life.oracles.locks.released(lock);
+        self.team.life.races.release(index, lock);
+    }
+
     fn raise(&mut self, index: usize, step: Step, flag: SyncId) -> Result<End, Violation> {
-        self.team.life.races.release(index, flag);
-        self.team.life.oracles.flags.insert(flag, 1);
+        self.raises(index, flag);
         self.ask(index, step, |peer| peer.raise(flag, 1))?;
         Ok(End::Wakes)
+    }
+
+    pub(super) fn raises(&mut self, index: usize, flag: SyncId) {
+        self.team.life.races.release(index, flag);
+        self.team.life.oracles.flags.insert(flag, 1);
     }
 
     fn wait(&mut self, index: usize, step: Step, flag: SyncId) -> Result<End, Violation> {
         if !self.ask(index, step, |peer| peer.is_raised(flag, 1))? {
             return Ok(End::Waits);
         }
+        self.sees_flag(index, flag);
+        Ok(End::Done)
+    }
+
+    pub(super) fn sees_flag(&mut self, index: usize, flag: SyncId) {
         self.team.life.races.acquire(index, flag);
         self.tally.mark(Mark::FlagSeen);
-        Ok(End::Done)
     }
 
     fn count(
@@ -429,12 +452,11 @@ impl World {
             .oracles
             .counters
             .added(counter, before, value);
-        self.note_receipt(index, step, Received::Count(counter, before))?;
-        Ok(End::Wakes)
+        Ok(End::Done)
     }
 
     /// A worker has come to the end of its interval; the last one of a station makes it arrive.
-    fn come_to_barrier(&mut self, index: usize) -> Result<(), Violation> {
+    pub(super) fn come_to_barrier(&mut self, index: usize) -> Result<(), Violation> {
         let worker = &mut self.team.life.workers[index];
         demand!(worker.held.is_empty(), "{worker} at a barrier");
         worker.state = State::AtBarrier;

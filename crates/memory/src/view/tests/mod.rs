@@ -183,6 +183,27 @@ fn stores_are_shut_out_of_scattered_pages_at_once() {
 }
 
 #[test]
+fn what_is_stored_in_place_of_the_program_differs_from_the_twin() {
+    for mut view in views(bytes_in_pages(PAGES)) {
+        let page = PageNumber(3);
+        view.fill(page, Some(&[7; PAGE_BYTES]));
+        view.keep_twin(page);
+        let mut expected = [7; PAGE_BYTES];
+        for bytes in [1..2, 60..200, 4090..PAGE_BYTES] {
+            view.store(page, bytes.start, &[9; PAGE_BYTES][bytes.clone()]);
+            expected[bytes].fill(9);
+        }
+        assert_eq!(page_of(&view, 3), expected);
+        let mut elsewhere = [7; PAGE_BYTES];
+        let diffs = diff_of(&mut view, 3);
+        diffs.pages().for_each(|diff| diff.apply(&mut elsewhere));
+        assert_eq!(elsewhere, expected);
+        view.drop_twins();
+        assert!(!view.has_twin(page));
+    }
+}
+
+#[test]
 fn a_run_is_changed_as_a_whole() {
     for mut view in views(bytes_in_pages(PAGES)) {
         let run = PageRun::new(PageNumber(3), 16);

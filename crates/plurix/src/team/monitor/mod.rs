@@ -217,6 +217,11 @@ impl<D: Drive> Monitor<D> {
         self.announce(&held);
     }
 
+    /// Where the service sleeps.
+    pub(super) fn gate(&self) -> &D::Gate {
+        &self.gate
+    }
+
     /// Ends the service.
     pub(super) fn end(&self) {
         self.is_over.store(true, Ordering::Release);

@@ -38,7 +38,7 @@ impl Crew {
             stations: Arc::new(Stations::like(station, team, regions)?),
             desk,
             life: station.incarnation(),
-            count: usize::from(team.stations) * usize::from(team.workers),
+            count: team.workers_in_all(),
             at_each: team.workers.into(),
             patience: team.patience,
         })

@@ -114,8 +114,7 @@ fn live(
         ran.unwrap_or_else(|panic| resume_unwind(panic))
     };
     let place = (&mut *station, rank);
-    let mut give_up = || crew.stations.end();
-    let ran = workers::run(place, team, own, &reporter, &mut give_up, &work)?;
+    let ran = workers::run(place, team, own, &reporter, &mut &*crew.stations, &work)?;
     let elapsed = begin.elapsed();
     let (fine, failed): (Vec<_>, Vec<_>) = ran.into_iter().partition(Result::is_ok);
     if let Some(error) = cause(failed) {
@@ -151,7 +150,7 @@ fn sit_down(
     rank: u16,
 ) -> Result<Arc<Crew>> {
     let root = format!("desk/{}", team.name);
-    let count = usize::from(team.stations) * usize::from(team.workers);
+    let count = team.workers_in_all();
     set_up(station, team, program, &|tx| {
         let desk = Desk::create(tx, count)?;
         let desk = tx.alloc(desk)?;

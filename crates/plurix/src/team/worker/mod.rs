@@ -12,11 +12,11 @@ use plurix_protocol::team::Consistency;
 
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
+use super::TeamError;
 use super::region::Region;
 use super::trace::Event;
 use super::transactional::Phase;
 use super::waits::WaitClock;
-use super::{TeamError, Turn};
 use crate::error::{Error, ErrorKind, Result};
 use crate::plain::Plain;
 use crate::transaction::Slices;
@@ -344,39 +344,33 @@ impl<'t> Worker<'t> {
         self.gather_at(value, None)
     }
 
-    /// A phase on shared pages, which `run` computes, unless it is known what this worker did in it. Then that is done again.
-    pub(super) fn run_phase<T>(
-        &mut self,
-        phase: u64,
-        run: impl FnOnce(&mut Self) -> Result<Turn<T>>,
-    ) -> Result<Turn<T>> {
-        if let Memory::Pages(pages) = &self.memory
-            && let Some(events) = pages.recorder.as_ref().and_then(|it| it.begin(phase))
-        {
-            pages.repeat((self.index, self.count), &events)?;
-            return Ok(Turn::Next);
+    /// The first phase that this worker computes in a team that goes on with phase `line`: a later one if its station has logged
+    /// some. It is returned when the team has come there.
+    pub(super) fn first_phase(&self, line: u64) -> Result<u64> {
+        match &self.memory {
+            Memory::Pages(OnPages {
+                recorder: Some(recorder),
+                ..
+            }) => recorder.catch_up(),
+            _ => Ok(line),
         }
-        run(self)
     }
 
     /// The barrier behind a phase on shared pages, which may be a cut unless it was the last one. Each says
     /// whether it was; returns whether all say the same.
     pub(super) fn end_phase(&mut self, phase: u64, is_done: bool) -> Result<bool> {
         const IS_DONE: u64 = 1;
-        const IS_REPEATABLE: u64 = 2;
+        const WANTS_LINE: u64 = 2;
         let next = (!is_done).then_some(phase + 1);
         let mut says = if is_done { IS_DONE } else { 0 };
-        if let Memory::Pages(pages) = &self.memory
-            && let Some(recorder) = &pages.recorder
-            && recorder.end(is_done)?
-        {
-            says |= IS_REPEATABLE;
+        if matches!(&self.memory, Memory::Pages(pages) if pages.wants_line()) {
+            says |= WANTS_LINE;
         }
         let all = self.gather_at(says, next)?;
         if let Memory::Pages(pages) = &self.memory {
             pages.wait_for_line()?;
-            if let Some(recorder) = &pages.recorder {
-                recorder.passes_phase(all.iter().all(|says| says & IS_REPEATABLE != 0));
+            if all.iter().any(|says| says & WANTS_LINE != 0) {
+                pages.engine.with(|core| core.lines.hurry());
             }
         }
         Ok(all.iter().all(|it| it & IS_DONE == says & IS_DONE))

@@ -1,19 +1,16 @@
 //! A worker on pages that the stations of its team pass to each other: weak and sequential regions.
 
-use std::ops::Range;
-
 use plurix_memory::{
     Access, Arrival, Cell, CommonMemory, Exclusive, LockWord, Met, Number, Shared, ViewHandle,
     Wished,
 };
-use plurix_protocol::team::Boundary;
+use plurix_protocol::team::log::{Answer, Event};
 use plurix_wire::message::PageRun;
-use plurix_wire::message::peer::Received;
 use plurix_wire::{Rank, SyncId};
 
 use super::super::TeamError;
 use super::super::engine::{Core, Engine, at_barrier};
-use super::super::log::{Event, Recorder, Wish};
+use super::super::logging::Recorder;
 use super::super::steps::{Kind, Step, Stepper};
 use super::super::waits::WaitClock;
 use super::{Memory, Worker};
@@ -36,8 +33,8 @@ pub(in super::super) struct OnPages<'t> {
     pub(in super::super) stepper: Option<Stepper<'t>>,
     /// The one that it is in, which works on them.
     pub(in super::super) within: Option<Step<'t>>,
-    /// What logs what it does.
-    pub(in super::super) recorder: Option<Box<Recorder<'t>>>,
+    /// What does all that it does with others, if its station keeps a log.
+    pub(in super::super) recorder: Option<Recorder<'t>>,
 }
 
 impl<'t> OnPages<'t> {
@@ -105,52 +102,41 @@ impl<'t> OnPages<'t> {
     pub(super) fn stores(&self, offset: u64, length: u64) -> Result<()> {
         self.changes()?;
         if let Some(recorder) = &self.recorder {
-            recorder.lends(offset, length);
+            recorder.lends(offset..offset + length);
         }
         Ok(())
     }
 
-    /// Tells the recorder something, if there is one.
-    fn record(&self, tell: impl FnOnce(&Recorder<'t>) -> Result<()>) -> Result<()> {
-        self.recorder.as_deref().map_or(Ok(()), tell)
+    /// The worker may see what others do at the same time.
+    fn races(&self) -> Result<()> {
+        self.recorder.as_ref().map_or(Ok(()), Recorder::races)
     }
 
-    /// Does again what others had noticed of a phase.
-    pub(super) fn repeat(&self, who: (usize, usize), events: &[Event]) -> Result<()> {
-        for event in events {
-            match *event {
-                Event::Stored(offset, ref bytes) => {
-                    let mut place = self.view.slice_mut::<u8>(offset, bytes.len())?;
-                    place.copy_from_slice(bytes);
-                }
-                Event::Met(ref bytes) => drop(self.meet(who, bytes, None)?),
-                Event::Locked(lock) => self.lock(lock.0)?,
-                Event::Unlocked(lock) => self.unlock(lock.0),
-                Event::Raised(flag, value) => self.raise(flag.0, value)?,
-                Event::Awaited(flag, least) => self.wait_raised(flag.0, least)?,
-                Event::Added(counter, value) => drop(self.fetch_add(counter.0, value)?),
-            }
-        }
-        Ok(())
+    /// Has the recorder do something, for which the worker waits.
+    fn wait_by(&self, recorder: &Recorder<'_>, event: Event) -> Result<Answer> {
+        self.waits.start();
+        let answer = recorder.does(event)?;
+        self.waits.stop();
+        Ok(answer)
     }
 
     pub(super) fn cell<T: Number>(&self, offset: u64) -> Result<Cell<'_, T>> {
-        self.record(Recorder::races)?;
+        self.races()?;
         self.changes()?;
         Ok(self.view.cell(offset)?)
     }
 
     pub(super) fn prefetch(&self, pages: PageRun) -> Result<()> {
-        let prefetched = self.engine.tell(|peer| {
-            peer.prefetch(pages);
-            Ok(())
+        let prefetched = self.engine.wait_for_worker(|core| {
+            core.peer.prefetch(pages);
+            Ok(Some(()))
         });
         Ok(prefetched?)
     }
 
     /// Waits until the worker can load from, or store to, these pages without a page fault.
     pub(super) fn open(&self, pages: PageRun, wants: Access) -> Result<()> {
-        let opened = self.engine.wait(|core| {
+        let opened = self.engine.wait_for_worker(|core| {
             let is_ready = core.peer.access_run(pages, wants)?;
             Ok(is_ready.then_some(()))
         });
@@ -158,8 +144,8 @@ impl<'t> OnPages<'t> {
     }
 
     pub(super) fn publish(&self, mut pages: Option<PageRun>) -> Result<()> {
-        self.record(Recorder::races)?;
-        let published = self.engine.wait(|core| {
+        self.races()?;
+        let published = self.engine.wait_for_worker(|core| {
             if let Some(pages) = pages.take() {
                 core.peer.publish_run(pages);
             }
@@ -169,7 +155,7 @@ impl<'t> OnPages<'t> {
     }
 
     pub(super) fn refresh(&self, pages: PageRun) -> Result<()> {
-        self.record(Recorder::races)?;
+        self.races()?;
         let refreshed = self.engine.tell(|peer| {
             peer.refresh_run(pages);
             Ok(())
@@ -178,12 +164,18 @@ impl<'t> OnPages<'t> {
     }
 
     pub(super) fn raise(&self, flag: u32, value: u64) -> Result<()> {
-        self.record(|it| it.does(Event::Raised(SyncId(flag), value)))?;
-        Ok(self.engine.tell(|peer| peer.raise(SyncId(flag), value))?)
+        match &self.recorder {
+            Some(recorder) => recorder.does(Event::Raise(SyncId(flag), value)).map(drop),
+            None => Ok(self.engine.tell(|peer| peer.raise(SyncId(flag), value))?),
+        }
     }
 
     pub(super) fn wait_raised(&self, flag: u32, least: u64) -> Result<()> {
-        self.record(|it| it.does(Event::Awaited(SyncId(flag), least)))?;
+        if let Some(recorder) = &self.recorder {
+            return self
+                .wait_by(recorder, Event::Await(SyncId(flag), least))
+                .map(drop);
+        }
         self.wait(|core| {
             let is_raised = core.peer.is_raised(SyncId(flag), least)?;
             Ok(is_raised.then_some(()))
@@ -191,16 +183,9 @@ impl<'t> OnPages<'t> {
     }
 
     pub(super) fn lock(&self, lock: u32) -> Result<()> {
-        let Some(recorder) = &self.recorder else {
-            return self.take_lock(lock);
-        };
-        let id = SyncId(lock);
-        recorder.does(Event::Locked(id))?;
-        let take = || self.take_lock(lock).map(|()| Received::Lock(id));
-        recorder.receives(Wish::Lock(id), take).map(drop)
-    }
-
-    fn take_lock(&self, lock: u32) -> Result<()> {
+        if let Some(recorder) = &self.recorder {
+            return self.wait_by(recorder, Event::Lock(SyncId(lock))).map(drop);
+        }
         if let Some(common) = self.engine.common.get() {
             match common.try_lock(lock) {
                 Wished::Taken => return Ok(()),
@@ -225,7 +210,6 @@ impl<'t> OnPages<'t> {
         if self.engine.common.get().is_none() {
             return Ok(false);
         }
-        self.record(Recorder::races)?;
         if !word.try_take() {
             self.wait_in_common(|has_failed| word.take(has_failed))?;
         }
@@ -240,16 +224,14 @@ impl<'t> OnPages<'t> {
         match is_taken {
             true => Ok(()),
             // The engine says why.
-            false => Ok(self.engine.wait(|_| Ok(Some(())))?),
+            false => Ok(self.engine.wait_for_worker(|_| Ok(Some(())))?),
         }
     }
 
     pub(super) fn unlock(&self, lock: u32) {
-        if let Some(recorder) = &self.recorder
-            && recorder.does(Event::Unlocked(SyncId(lock))).is_err()
-        {
-            // What it has stored cannot be read, and so not be logged. Whoever follows an order hears of that when it next asks.
-            let _ = recorder.races();
+        // If the team cannot go on, the worker learns that from whatever it does next.
+        if let Some(recorder) = &self.recorder {
+            return drop(recorder.does(Event::Unlock(SyncId(lock))));
         }
         let common = self.engine.common.get();
         if common.is_some_and(|common| common.unlock(lock)) {
@@ -258,7 +240,6 @@ impl<'t> OnPages<'t> {
         if self.is_quick(|core| core.peer.leave_idle(SyncId(lock))) {
             return;
         }
-        // If the team cannot go on, the worker learns that from whatever it does next.
         let _ = self.engine.tell(|peer| peer.unlock(SyncId(lock)));
     }
 
@@ -271,21 +252,15 @@ impl<'t> OnPages<'t> {
     }
 
     pub(super) fn fetch_add(&self, counter: u32, value: u64) -> Result<u64> {
-        let id = SyncId(counter);
-        let Some(recorder) = &self.recorder else {
-            return self.add(id, value);
-        };
-        recorder.does(Event::Added(id, value))?;
-        let add = || Ok(Received::Count(id, self.add(id, value)?));
-        match recorder.receives(Wish::Count(id), add)? {
-            Received::Count(_, before) => Ok(before),
-            Received::Lock(_) => unreachable!("a worker receives what it wishes"),
+        let counter = SyncId(counter);
+        if let Some(recorder) = &self.recorder {
+            return match recorder.does(Event::Add(counter, value))? {
+                Answer::Before(before) => Ok(before),
+                _ => unreachable!("a counter says what it was"),
+            };
         }
-    }
-
-    fn add(&self, counter: SyncId, value: u64) -> Result<u64> {
         let mut ticket = None;
-        let before = self.engine.wait(|core| {
+        let before = self.engine.wait_for_worker(|core| {
             let ticket = match ticket {
                 Some(ticket) => ticket,
                 None => *ticket.insert(core.peer.add(counter, value)?),
@@ -303,46 +278,20 @@ impl<'t> OnPages<'t> {
         bytes: &[u8],
         next: Option<u64>,
     ) -> Result<Vec<u8>> {
-        self.record(|it| it.arrives(bytes))?;
-        let brought = self.wait_for_all(who, bytes, next)?;
         if let Some(recorder) = &self.recorder {
-            recorder.passes_barrier();
+            let (brings, ends_phase) = (bytes.to_vec().into(), next.is_some());
+            return match self.wait_by(recorder, Event::Meet { brings, ends_phase })? {
+                Answer::Brought(brought) => Ok(brought),
+                _ => unreachable!("a barrier says what was brought"),
+            };
         }
-        Ok(brought)
-    }
-
-    fn wait_for_all(
-        &self,
-        who: (usize, usize),
-        bytes: &[u8],
-        next: Option<u64>,
-    ) -> Result<Vec<u8>> {
         if let Some(common) = self.engine.common.get()
             && let Some(brought) = self.meet_in_common(common, who, bytes, next)?
         {
             return Ok(brought);
         }
-        let Range { start, end } = self.place * bytes.len()..(self.place + 1) * bytes.len();
-        self.wait(at_barrier(|core| {
-            core.roll.arrived += 1;
-            if !bytes.is_empty() {
-                core.roll.brings.resize(self.crew * bytes.len(), 0);
-                if let Some(to) = core.roll.brings.get_mut(start..end) {
-                    to.copy_from_slice(bytes);
-                }
-            }
-            if usize::from(core.roll.arrived) < self.crew {
-                return Ok(());
-            }
-            core.roll.arrived = 0;
-            let brings = std::mem::take(&mut core.roll.brings);
-            let brings = (!brings.is_empty()).then_some(brings);
-            let boundary = match next {
-                Some(phase) => core.lines.boundary(phase, core.peer.rank() == Rank(0)),
-                None => Boundary::Within,
-            };
-            Ok(core.peer.arrive(brings, boundary)?)
-        }))
+        let place = (self.place, self.crew);
+        self.wait(at_barrier(|core| core.call_roll(place, bytes, next)))
     }
 
     /// As [`meet`](Self::meet), where no page and no message is needed for it: unless the barrier is to be a cut.
@@ -369,7 +318,7 @@ impl<'t> OnPages<'t> {
             Met::Apart => Ok(None),
             Met::Disagreement => Err(TeamError::Disagreement.into()),
             // The engine says why.
-            Met::GivenUp => Ok(self.engine.wait(|_| Ok(Some(None)))?),
+            Met::GivenUp => Ok(self.engine.wait_for_worker(|_| Ok(Some(None)))?),
         }
     }
 
@@ -377,6 +326,11 @@ impl<'t> OnPages<'t> {
     pub(super) fn is_line_due(&self) -> bool {
         let decides = |core: &mut Core| core.peer.rank() == Rank(0) && core.lines.is_due();
         self.engine.with(decides)
+    }
+
+    /// Whether its station's log needs a recovery line soon.
+    pub(super) fn wants_line(&self) -> bool {
+        self.recorder.as_ref().is_some_and(Recorder::is_nearly_full)
     }
 
     /// Waits for a recovery line, if workers do.
@@ -390,7 +344,7 @@ impl<'t> OnPages<'t> {
     /// Waits until `ready` returns something; that time counts as waited.
     fn wait<R>(&self, ready: impl FnMut(&mut Core) -> Result<Option<R>, TeamError>) -> Result<R> {
         self.waits.start();
-        let found = self.engine.wait(ready)?;
+        let found = self.engine.wait_for_worker(ready)?;
         self.waits.stop();
         Ok(found)
     }

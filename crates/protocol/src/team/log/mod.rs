@@ -1,200 +1,156 @@
-//! What the workers of a station have done since the newest recovery line. When another station is lost, and the team goes back
-//! to that line, they need not compute it again: they store it again, phase by phase, while the lost one's successor computes.
-//! So a death costs the work of the dead alone.
+//! What the workers of a station have done since the newest recovery line. By that they need not go back when another station is
+//! lost: they wait where they are, also in the middle of a phase, until the lost one's successor has caught up.
 //!
 //! ```text
-//!   phase ──► events: what a worker stored, and when it let others see that ──► log of its station
-//!         └─► order: who got which lock, and what counters were ─────────────► log of each station
+//!   worker ──wish──► step: the protocol does it ──► history: what it stored, and when it let others see that
+//!                                                   orders:  who got which lock, and what counters were
 //!
-//!   the team goes back ──► all get the orders ──► who has its events does them again ─┐
-//!                                                 who has none computes ──────────────┴─► both follow the order
+//!   a station is lost ──suspend──► the curtain closes all memory to the workers, who wait at their next touch
+//!   the next team ──orders, resume──► begins at the line ──► the history is played behind the curtain ──► it lifts
+//!                                                            the successor alone computes
 //! ```
 //!
 //! This is message logging where the sender keeps the log (Johnson and Zwaenepoel, "Sender-based message logging", FTCS 1987): a
-//! successor receives what its predecessor had received, as all others store the same, and in the same order. It rests on the
+//! successor receives what its predecessor had received, as all others offer the same, and in the same order. It rests on the
 //! same assumption: a worker that begins a phase with the same memory, and receives the same, does the same again.
 //!
-//! Where workers race, as for cells, no order says what they have seen. Such a phase is not *repeatable*: it runs again, and so
-//! do all behind it.
+//! Where workers race, as for cells, no order says what they have seen. A station that knows of that, or whose log has no room,
+//! has a *spoilt* phase. Its workers cannot stay; they begin anew with that phase, as if they were their own successors.
 //!
 //! **Invariants**
-//! 1. A log has the order of a phase only if all workers have ended that phase, and it is repeatable.
-//! 2. A worker does its events again only if the phase begins with the same memory as then: all phases before it, from the line
-//!    on, have run in their old order. If the worker had to do with others in it, this one does, too.
-//!
-//! A worker's thread has a [`Recorder`], a station one [`Log`] for all of them, which is as old as its process.
+//! 1. Workers stay only if their station has all that they did since the line, and all receipts that this may rest on.
+//! 2. Of the orders that any two living stations know, one begins with the other.
+//! 3. A worker that stays finds its memory closed until all workers of its station are where they were.
 
-mod recorder;
-#[cfg(test)]
-mod tests;
+mod curtain;
+mod event;
+mod history;
+mod orders;
+mod steps;
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::ops::Range;
 
-use plurix_wire::SyncId;
 use plurix_wire::canary::{self, Canary};
-use plurix_wire::message::peer::{Order, Orders, Receipt};
+use plurix_wire::message::peer::Orders;
 
-pub use recorder::{Diverged, Recorder, Wish};
+use super::{Peer, View};
+pub(super) use curtain::Curtain;
+pub use event::{Answer, Event, Lent};
+pub use history::Log;
+use history::Place;
+pub use steps::Step;
+use steps::Worker;
 
-/// What the workers of a station have done, for as long as it takes part.
-#[derive(Debug)]
-pub struct Log {
-    /// So many bytes at most.
-    most: u64,
-    /// By phase and worker.
-    work: BTreeMap<(u64, usize), Work>,
-    /// By phase.
-    orders: BTreeMap<u64, Arc<Order>>,
-    bytes: u64,
-    kept: u64,
+/// A log at work in one team.
+#[derive(Debug, Clone)]
+pub(super) struct Logging {
+    log: Log,
+    /// Where this team is,
+    place: Place,
+    /// and how far earlier ones had come: with so many receipts there.
+    horizon: (Place, usize),
+    /// The number of the station's first worker.
+    first: usize,
+    workers: Vec<Worker>,
+    /// Nothing was forgotten that the present workers rest on.
+    may_stay: bool,
 }
 
-/// What others have noticed of a worker in one phase.
-#[derive(Debug)]
-struct Work {
-    events: Arc<[Event]>,
-    /// It had nothing to do with them before the phase ended.
-    is_alone: bool,
-}
-
-/// What others can notice of a worker.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
-    /// It has stored these bytes there.
-    Stored(u64, Vec<u8>),
-    /// It has come to a barrier with that.
-    Met(Vec<u8>),
-    /// It has taken a lock.
-    Locked(SyncId),
-    /// It has given it back.
-    Unlocked(SyncId),
-    /// It has raised a flag to this.
-    Raised(SyncId, u64),
-    /// It has waited until a flag was so high.
-    Awaited(SyncId, u64),
-    /// It has added this to a counter.
-    Added(SyncId, u64),
-}
-
-impl Event {
-    fn bytes(&self) -> u64 {
-        let more = match self {
-            Self::Stored(_, bytes) | Self::Met(bytes) => bytes.len(),
-            _ => 0,
-        };
-        (size_of::<Self>() + more) as u64
+impl Logging {
+    /// The next team has seen nothing of the workers: so its first barriers, which are of stations alone, are none of theirs.
+    pub(super) fn leave_team(&mut self) {
+        self.workers.iter_mut().for_each(Worker::leave_team);
     }
 }
 
-impl Work {
-    fn bytes(&self) -> u64 {
-        size_of::<Self>() as u64 + self.events.iter().map(Event::bytes).sum::<u64>()
+/// What a driver does between two teams.
+impl<V: View> Peer<V> {
+    /// Keeps this log from now on: to be said before any page is touched. Workers do all that they do with others by
+    /// [`wish`](Self::wish) then.
+    pub fn keep_log(&mut self, log: Log) {
+        self.context.view.watch();
+        self.logging = Some(Box::new(Logging {
+            log,
+            place: Place::default(),
+            horizon: (Place::default(), 0),
+            first: 0,
+            workers: Vec::new(),
+            may_stay: false,
+        }));
     }
-}
 
-/// What the receipts before a barrier take in memory, which is more than in a message.
-fn bytes_of(receipts: &[Receipt]) -> u64 {
-    (size_of::<Vec<Receipt>>() + size_of_val(receipts)) as u64
-}
-
-fn bytes_of_order(order: &Order) -> u64 {
-    size_of::<Order>() as u64 + order.iter().map(|it| bytes_of(it)).sum::<u64>()
-}
-
-impl Log {
-    /// An empty one that may have so many bytes.
+    /// The log, if it keeps one.
     #[must_use]
-    pub fn new(most: u64) -> Self {
-        Self {
-            most,
-            work: BTreeMap::new(),
-            orders: BTreeMap::new(),
-            bytes: 0,
-            kept: 0,
-        }
+    pub fn log(&self) -> Option<&Log> {
+        self.logging.as_ref().map(|logging| &logging.log)
     }
 
-    /// How many phases were not computed again.
-    #[must_use]
-    pub fn kept(&self) -> u64 {
-        self.kept
-    }
-
-    /// Whether there should be a recovery line, behind which it is empty.
-    #[must_use]
-    pub fn is_nearly_full(&self) -> bool {
-        self.bytes > self.most / 2
-    }
-
-    /// What this station brings to a team that goes on with phase `line`: the orders from there on, as far as it has all of
-    /// them, and they take no more than `most` bytes.
-    #[must_use]
-    pub fn orders(&self, line: u64, most: u64) -> Orders {
-        let mut bytes = 0;
-        let known = (line..).map_while(|phase| self.orders.get(&phase));
-        let fitting = known.take_while(|order| {
-            bytes += bytes_of_order(order);
-            bytes <= most
-        });
-        Orders(fitting.map(|order| Order::clone(order)).collect())
-    }
-
-    /// The team goes on with phase `line`. All its stations follow the same `orders`, the most that one of them has brought;
-    /// what rests on another order than these is forgotten.
-    pub fn resume(&mut self, line: u64, orders: Orders) {
-        let open = line + orders.0.len() as u64;
-        self.work.retain(|(phase, _), work| {
-            (line..open).contains(phase) || *phase == open && work.is_alone
-        });
-        self.orders = (line..).zip(orders.0.into_iter().map(Arc::new)).collect();
-        let work = self.work.values().map(Work::bytes);
-        let orders = self.orders.values().map(|order| bytes_of_order(order));
-        self.bytes = work.chain(orders).sum();
-    }
-
-    /// What a worker did in a phase.
-    fn find(&mut self, phase: u64, worker: usize) -> Option<Arc<[Event]>> {
-        let found = match canary::strikes(Canary::StoreOtherPhase) {
-            true => (0..=phase).find_map(|phase| self.work.get(&(phase, worker))),
-            false => self.work.get(&(phase, worker)),
-        };
-        self.kept += u64::from(found.is_some());
-        found.map(|work| Arc::clone(&work.events))
-    }
-
-    /// What finds no room is left out, and computed again if it is needed.
-    fn enter_work(&mut self, phase: u64, worker: usize, work: Work) {
-        if self.take_room(work.bytes()) {
-            let old = self.work.insert((phase, worker), work);
-            self.bytes -= old.map_or(0, |old| old.bytes());
-        }
-    }
-
-    /// Each worker enters the same one; the first one counts.
-    fn enter_order(&mut self, phase: u64, order: Order) {
-        if !self.orders.contains_key(&phase) && self.take_room(bytes_of_order(&order)) {
-            self.orders.insert(phase, Arc::new(order));
-        }
-    }
-
-    fn room(&self) -> u64 {
-        self.most.saturating_sub(self.bytes)
-    }
-
-    fn take_room(&mut self, bytes: u64) -> bool {
-        let fits = bytes <= self.room();
-        if fits {
-            self.bytes += bytes;
-        }
-        fits
+    /// Gives the log away, for a station whose workers begin anew.
+    pub fn take_log(&mut self) -> Option<Log> {
+        self.logging.take().map(|logging| logging.log)
     }
 
     /// There is a recovery line before this phase.
-    fn forget_before(&mut self, line: u64) {
-        let work = self.work.extract_if(..(line, 0), |_, _| true);
-        self.bytes -= work.map(|(_, work)| work.bytes()).sum::<u64>();
-        let orders = self.orders.extract_if(..line, |_, _| true);
-        self.bytes -= orders.map(|(_, order)| bytes_of_order(&order)).sum::<u64>();
+    pub fn forget_before(&mut self, line: u64) {
+        if let Some(logging) = &mut self.logging {
+            logging.log.forget_before(line.min(logging.place.phase));
+        }
+    }
+
+    /// The team has ended. Returns whether the workers here can stay where they are; then all memory is closed to them, and the
+    /// station goes on by [`renew`](Self::renew). `lent` is asked what each of them has been lent, once it can store no more.
+    pub fn suspend(&mut self, mut lent: impl FnMut(usize) -> Lent) -> bool {
+        let is_suspended = self.is_suspended();
+        let Some(logging) = &self.logging else {
+            return false;
+        };
+        // Who waits for the history has not begun yet, and has nothing to stay for.
+        let have_begun = is_suspended || !logging.is_any_behind();
+        if !(logging.may_stay && have_begun && logging.log.is_whole()) {
+            return false;
+        }
+        if !is_suspended {
+            let crew = logging.first..logging.first + logging.workers.len();
+            self.context.view.draw();
+            for worker in crew.filter(|_| !canary::strikes(Canary::ForgetLastStores)) {
+                self.log_stores(worker, &mut lent(worker));
+            }
+        }
+        self.log().is_some_and(Log::is_whole)
+    }
+
+    /// Whether memory is closed to the workers. They make no wish meanwhile; the driver takes their [steps](Self::step).
+    #[must_use]
+    pub fn is_suspended(&self) -> bool {
+        self.context.view.is_drawn()
+    }
+
+    /// What this station brings to a team that goes on with phase `line`, in `most` bytes of memory; nothing if it keeps no log, or
+    /// if no order is to be followed.
+    pub fn orders(&mut self, line: u64, most: u64) -> Option<Orders> {
+        let logging = self.logging.as_mut()?;
+        logging.may_stay &= logging.log.trim(line, most);
+        logging.log.orders()
+    }
+
+    /// The team goes on with phase `line`, and this station with the workers of `crew`. `brought` has the [orders](Self::orders) of
+    /// all stations, unless one has brought none. Returns `false` if suspended workers cannot stay after all.
+    ///
+    /// No worker of the team may take a step before all stations have come here: else one that has not would know other orders.
+    pub fn resume(&mut self, line: u64, crew: Range<usize>, brought: Option<Vec<Orders>>) -> bool {
+        let is_suspended = self.is_suspended();
+        let Some(logging) = &mut self.logging else {
+            return true;
+        };
+        let merged = brought.and_then(orders::merge);
+        logging.may_stay = !is_suspended || logging.may_stay && merged.is_some();
+        if !is_suspended {
+            logging.log.keep_ended_phases(&crew);
+            logging.first = crew.start;
+            logging.workers = vec![Worker::default(); crew.len()];
+        }
+        logging.horizon = logging.log.resume(line, merged);
+        logging.place = Place::first_of(line);
+        logging.may_stay
     }
 }

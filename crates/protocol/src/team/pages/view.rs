@@ -78,4 +78,10 @@ pub trait View {
 
     /// Stores exactly the changed bytes of a page, whatever the program may do with it.
     fn apply(&mut self, diff: &PageDiff<'_>);
+
+    /// Stores bytes from place `at` of a page on, as the program would: they differ from its twin then. No other byte is touched.
+    fn store(&mut self, page: PageNumber, at: usize, bytes: &[u8]);
+
+    /// Forgets all twins.
+    fn drop_twins(&mut self);
 }

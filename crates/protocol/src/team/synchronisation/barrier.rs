@@ -4,7 +4,7 @@ use plurix_wire::canary::{self, Canary};
 use plurix_wire::message::peer::{Arrive, Release, ToCoordinator};
 use plurix_wire::message::recovery_line::Boundary;
 
-use super::{Owed, Peer, Synchronisation};
+use super::{Owed, Peer, Receipts, Synchronisation};
 use crate::team::pages::{PageProtocol as _, ReleaseProtocol as _};
 use crate::team::{COORDINATOR, Command, Error, View};
 
@@ -116,7 +116,8 @@ impl<V: View> Peer<V> {
         self.weak().pass(&release.weak)?;
         self.sequential().see_stores();
         self.synchronisation.barrier.brought = release.brought;
-        self.synchronisation.receipts.pass(release.receipts);
+        self.synchronisation.receipts = Receipts::default();
+        self.log_barrier();
         self.synchronisation.barrier.place = Place::Away;
         self.context.rests = false;
         if let Some(cut) = release.cut {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use plurix_wire::canary::{self, Canary};
 use plurix_wire::message::PageRun;
 use plurix_wire::message::peer::{
-    Arrive, FromCoordinator, RECEIPTS_MAX, Receipt, Release, ToCoordinator,
+    Arrive, FromCoordinator, RECEIPTS_MAX, Receipt, Received, Release, ToCoordinator,
 };
 use plurix_wire::message::recovery_line::{Boundary, Cut, Marks};
 use plurix_wire::{Interval, Rank, SyncId};
@@ -25,6 +25,8 @@ pub(in crate::team) struct Coordinator {
     counters: BTreeMap<SyncId, u64>,
     /// What was noted in this interval,
     receipts: Vec<Receipt>,
+    /// how much of it each rank was told,
+    told: Vec<usize>,
     /// and who waits until that is so much.
     awaiting: Vec<(Rank, u32)>,
     notices: Notices,
@@ -54,6 +56,7 @@ impl Coordinator {
     pub(super) fn new(size: u16) -> Self {
         Self {
             arrived: vec![None; usize::from(size)],
+            told: vec![0; usize::from(size)],
             notices: Notices::new(size),
             ..Self::default()
         }
@@ -100,19 +103,21 @@ impl Coordinator {
                 flag.waiting.push((from, least));
                 self.tell_raised(id);
             }
-            ToCoordinator::Add { counter, value } => {
+            ToCoordinator::Add {
+                counter,
+                value,
+                worker,
+            } => {
                 let total = self.counters.entry(counter).or_default();
-                self.out.push((from, FromCoordinator::Added(*total)));
-                *total = total.wrapping_add(value);
+                let before = std::mem::replace(total, total.wrapping_add(value));
+                let received = Received::Count(counter, before);
+                self.note_receipts(worker.map(|worker| Receipt { worker, received }));
+                self.let_go_on(from, FromCoordinator::Added(before));
             }
-            ToCoordinator::Note(receipts) => {
-                self.receipts.extend(receipts);
-                self.receipts.truncate(RECEIPTS_MAX + 1);
-                self.tell_noted();
-            }
+            ToCoordinator::Note(receipts) => self.note_receipts(receipts),
             ToCoordinator::AwaitNoted(count) => {
                 self.awaiting.push((from, count));
-                self.tell_noted();
+                self.tell_awaiting();
             }
         }
         Ok(std::mem::take(&mut self.out))
@@ -142,17 +147,18 @@ impl Coordinator {
             false => Vec::new(),
         };
         let weak = arrived.iter().map(|arrive| &arrive.weak);
-        for (rank, weak) in (0..).map(Rank).zip(self.notices.release(weak)) {
+        let weak: Vec<_> = self.notices.release(weak).collect();
+        for (rank, weak) in (0..).map(Rank).zip(weak) {
             let release = Release {
                 interval: self.interval,
                 cut,
                 brought: brought.clone(),
-                receipts: self.receipts.clone(),
                 weak,
             };
-            self.out.push((rank, FromCoordinator::Release(release)));
+            self.let_go_on(rank, FromCoordinator::Release(release));
         }
         self.receipts.clear();
+        self.told.fill(0);
         self.awaiting.clear();
         self.interval = self.interval.next();
     }
@@ -233,7 +239,10 @@ impl Coordinator {
             locks: ids,
             written,
         };
-        self.out.push((to, grant));
+        match canary::strikes(Canary::GrantUntold) {
+            true => self.out.push((to, grant)),
+            false => self.let_go_on(to, grant),
+        }
         self.out.extend(revoked);
     }
 
@@ -248,26 +257,49 @@ impl Coordinator {
         self.notices.note(from, written);
     }
 
+    fn note_receipts(&mut self, receipts: impl IntoIterator<Item = Receipt>) {
+        self.receipts.extend(receipts);
+        self.receipts.truncate(RECEIPTS_MAX + 1);
+        self.tell_awaiting();
+    }
+
     /// Tells those who wait for receipts, if there are as many as they want.
-    fn tell_noted(&mut self) {
+    fn tell_awaiting(&mut self) {
         let count = self.receipts.len() as u32;
-        for (rank, _) in self.awaiting.extract_if(.., |awaiting| awaiting.1 <= count) {
-            self.out.push((rank, FromCoordinator::Noted(count)));
+        let reached = self.awaiting.extract_if(.., |awaiting| awaiting.1 <= count);
+        for (rank, _) in reached.collect::<Vec<_>>() {
+            self.tell_receipts(rank);
         }
+    }
+
+    /// Tells a station the receipts that it does not know.
+    fn tell_receipts(&mut self, to: Rank) {
+        let told = std::mem::replace(&mut self.told[usize::from(to.0)], self.receipts.len());
+        if let news @ [_, ..] = &self.receipts[told..] {
+            self.out.push((to, FromCoordinator::Noted(news.to_vec())));
+        }
+    }
+
+    /// Says something by which workers of a station go on. What they do then may rest on all receipts so far, so their station
+    /// hears these first: they must not be lost with this one.
+    fn let_go_on(&mut self, to: Rank, message: FromCoordinator) {
+        self.tell_receipts(to);
+        self.out.push((to, message));
     }
 
     /// Tells those who wait for a flag, if it is as high as they want.
     fn tell_raised(&mut self, id: SyncId) {
         let flag = self.flags.entry(id).or_default();
         let value = flag.value;
-        for (rank, _) in flag.waiting.extract_if(.., |waiting| waiting.1 <= value) {
+        let reached = flag.waiting.extract_if(.., |waiting| waiting.1 <= value);
+        for (rank, _) in reached.collect::<Vec<_>>() {
             let written = self.notices.news(rank);
             let raised = FromCoordinator::Raised {
                 flag: id,
                 value,
                 written,
             };
-            self.out.push((rank, raised));
+            self.let_go_on(rank, raised);
         }
     }
 }

@@ -24,14 +24,28 @@ pub(super) struct Counters {
 impl<V: View> Peer<V> {
     /// Adds to a counter, which begins at zero; [`before`](Self::before) tells what it was.
     pub fn add(&mut self, counter: SyncId, value: u64) -> Result<Ticket, Error> {
+        self.add_for(None, counter, value)
+    }
+
+    /// The same; if there is a `worker`, the coordinator notes what it receives.
+    pub(in crate::team) fn add_for(
+        &mut self,
+        worker: Option<u32>,
+        counter: SyncId,
+        value: u64,
+    ) -> Result<Ticket, Error> {
         let counters = &mut self.synchronisation.counters;
         let ticket = Ticket(counters.next);
         counters.next += 1;
         counters.asked.push_back(ticket);
-        // So the order has those of all stations in turns, and several successors can follow it side by side.
+        // What others find in the counter rests on all that was received here before.
         self.tell_receipts();
-        self.context
-            .tell(COORDINATOR, ToCoordinator::Add { counter, value });
+        let add = ToCoordinator::Add {
+            counter,
+            value,
+            worker,
+        };
+        self.context.tell(COORDINATOR, add);
         self.settle()?;
         Ok(ticket)
     }

@@ -84,10 +84,7 @@ impl<V: View> Peer<V> {
                 written,
             } => self.raised(flag, value, &written),
             FromCoordinator::Added(before) => self.added(before),
-            FromCoordinator::Noted(count) => {
-                self.noted(count);
-                Ok(())
-            }
+            FromCoordinator::Noted(receipts) => self.noted(&receipts),
         }
     }
 

@@ -68,17 +68,17 @@ fn check_weak(page: PageNumber, peers: &[&Peer<View>]) -> Result<(), Violation> 
         demand!(
             home.is_none(),
             "page {page} has two homes, {} and {}",
-            home.map_or(Rank(0), |(rank, _)| rank),
+            home.as_ref().map_or(Rank(0), |(rank, _)| *rank),
             peer.rank()
         );
         home = Some((peer.rank(), sharing));
     }
     for peer in peers {
         let (rank, access) = (peer.rank(), peer.view().access(page));
-        if access == Access::None || home.is_some_and(|(home, _)| home == rank) {
+        if access == Access::None || home.as_ref().is_some_and(|(home, _)| *home == rank) {
             continue;
         }
-        let Some((home, sharing)) = home else {
+        let Some((home, sharing)) = &home else {
             let what = format!("{rank} has a copy of page {page}, which has no home");
             return Err(Violation::new(ORACLE, what));
         };
@@ -87,7 +87,7 @@ fn check_weak(page: PageNumber, peers: &[&Peer<View>]) -> Result<(), Violation> 
             "{home} stores unseen to page {page}, of which {rank} has a copy"
         );
         demand!(
-            sharing.copies >> rank.0 & 1 == 1,
+            sharing.copies.contains(rank),
             "{home} does not know that {rank} has a copy of page {page}"
         );
     }

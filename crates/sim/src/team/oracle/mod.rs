@@ -4,6 +4,7 @@
 pub(super) mod barriers;
 pub(super) mod copies;
 pub(super) mod counters;
+pub(super) mod history;
 pub(super) mod lines;
 pub(super) mod locks;
 pub(super) mod planted;

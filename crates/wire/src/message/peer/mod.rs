@@ -27,7 +27,8 @@ pub use weak::{Changes, Home, Subscription, WeakArrival, WeakMessage, WeakReleas
 
 /// Most pages in one [`Pages`].
 pub const SERVED_PAGES_MAX: u32 = 256;
-/// Most stations in a team: a set of them is one 64-bit mask.
+/// Most stations in a team of real processes, of which each has a connection to each other one. The protocol itself has no such
+/// bound, and thousands are simulated.
 pub const TEAM_MAX: u16 = 64;
 
 /// The first words of a station that connects to another of its team, once hands are shaken.

@@ -25,14 +25,21 @@ pub enum Received {
     Lock(SyncId),
     /// What a counter was before the worker's addition.
     Count(SyncId, u64),
+    /// Something that no order tells: the worker looks at memory that others may change at the same time.
+    Race,
 }
 
 /// The receipts of all workers in one phase, in an order in which they can happen: a list for each barrier that they came before.
 pub type Order = Vec<Vec<Receipt>>;
 
-/// The orders of phases that follow each other, as a station brings them to a team that begins.
+/// What a station brings of its log to a team that begins.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Orders(pub Vec<Order>);
+pub struct Orders {
+    /// Those of the phases from the recovery line on. The last list of the last one is open: its barrier has not been passed.
+    pub phases: Vec<Order>,
+    /// What its own workers have received behind that, and the coordinator has not told back.
+    pub own: Vec<Receipt>,
+}
 
 impl Orders {
     /// As they are brought to a barrier.

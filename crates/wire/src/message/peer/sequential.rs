@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{PageRun, Pages};
+use crate::RankSet;
 use crate::ids::{Interval, Rank};
 
 /// About sequential pages. What is asked carries the sender's interval, as of weak pages; all else is said in the
@@ -59,8 +60,8 @@ pub struct Grant {
     pub pages: Pages,
     /// What the receiver is to find in them.
     pub content: Content,
-    /// Who has copies still, and tells the receiver when they are gone: a bit for each rank.
-    pub copies: u64,
+    /// Who has copies still, and tells the receiver when they are gone.
+    pub copies: RankSet,
 }
 
 /// Where the bytes of pages are that change their owner.

@@ -43,6 +43,8 @@ pub enum ToCoordinator {
         counter: SyncId,
         /// What to add, modulo 2⁶⁴.
         value: u64,
+        /// Who adds, if the sender keeps a log: then the coordinator notes what that worker receives.
+        worker: Option<u32>,
     },
     /// The sender's workers have received this, one thing after the other.
     Note(Vec<Receipt>),
@@ -75,8 +77,9 @@ pub enum FromCoordinator {
     },
     /// What a counter was before the receiver's addition. Additions are replied to in order.
     Added(u64),
-    /// So many receipts of this interval have been noted: at least as many as the receiver waits for.
-    Noted(u32),
+    /// Receipts of this interval that were noted since the receiver was last told. Comes before all by which its workers go on,
+    /// and when there are as many as it waits for. Behind [`RECEIPTS_MAX`](super::RECEIPTS_MAX) of them one more is told.
+    Noted(Vec<Receipt>),
 }
 
 /// A station comes to a barrier.
@@ -101,8 +104,6 @@ pub struct Release {
     pub cut: Option<Cut>,
     /// What each rank brought, if anybody brought anything.
     pub brought: Vec<Option<Vec<u8>>>,
-    /// What was noted in the interval, as it came; one more than [`RECEIPTS_MAX`](super::RECEIPTS_MAX) if there was more.
-    pub receipts: Vec<Receipt>,
     /// Of weak pages.
     pub weak: WeakRelease,
 }

@@ -1,8 +1,8 @@
 //! What the program's loads and stores lead to: pages begin, are asked for, and opened to stores.
 
-use plurix_wire::PageNumber;
 use plurix_wire::message::PageRun;
 use plurix_wire::message::peer::{SERVED_PAGES_MAX, SequentialMessage, Want};
+use plurix_wire::{PageNumber, RankSet};
 
 use super::clusters::BLOCK;
 use super::state::{Entry, State};
@@ -231,23 +231,22 @@ impl<V: View> Sequential<'_, V> {
     /// wait for that.
     fn claim_copied(&mut self, run: PageRun) {
         let is_early = self.pages.may_linger(run.first);
-        let mut copies: Vec<(PageNumber, u64)> = Vec::new();
+        let mut copies: Vec<(PageNumber, RankSet)> = Vec::new();
         for page in run.pages() {
-            let of_page = self.pages.copies.of(page);
-            self.pages.copies.keep_only(page, None);
+            let of_page = self.pages.copies.take(page);
             self.pages
                 .renewals
-                .note_gone(page, of_page, self.context.interval);
-            copies.push((page, of_page));
+                .note_gone(page, of_page.clone(), self.context.interval);
+            copies.push((page, of_page.clone()));
             if is_early {
-                self.pages.unconfirmed += u64::from(of_page.count_ones());
+                self.pages.unconfirmed += of_page.len();
                 continue;
             }
             self.pages.entry(page).asked = Access::Write;
             self.pages.asked += 1;
             let claim = Claim {
                 copies: Some(of_page),
-                gone: 0,
+                gone: RankSet::default(),
             };
             self.pages.claims.insert(page, claim);
         }

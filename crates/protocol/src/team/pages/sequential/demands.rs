@@ -12,7 +12,7 @@ use plurix_wire::message::PageRun;
 use plurix_wire::message::peer::{
     Content, Grant, Pages, SERVED_PAGES_MAX, SequentialMessage, Want,
 };
-use plurix_wire::{PageNumber, Rank};
+use plurix_wire::{PageNumber, Rank, RankSet};
 
 use super::state::State;
 use super::{Access, Sequential, View};
@@ -41,7 +41,7 @@ pub(super) enum Demand {
 }
 
 /// What becomes of a page that is demanded.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 enum Fate {
     /// Not now.
     Later,
@@ -50,7 +50,7 @@ enum Fate {
     /// The asker gets a copy.
     Copy,
     /// The asker owns it from now on; these have copies, which are to go.
-    Grant(Content, u64),
+    Grant(Content, RankSet),
     /// The copy here goes.
     Drop,
 }
@@ -95,13 +95,13 @@ impl<V: View> Sequential<'_, V> {
         let fates: Vec<(PageNumber, Fate)> =
             pages.map(|page| (page, self.fate(page, demand))).collect();
         for alike in fates.chunk_by(|one, other| one.1 == other.1) {
-            let (first, fate) = alike[0];
-            let run = PageRun::new(first, alike.len() as u32);
+            let (first, fate) = &alike[0];
+            let run = PageRun::new(*first, alike.len() as u32);
             match (demand.of(run), fate) {
                 (later, Fate::Later) => self.pages.demands.push(later),
-                (Demand::Want(want), Fate::PassOn(owner)) => self.pass_on(want, owner),
+                (Demand::Want(want), Fate::PassOn(owner)) => self.pass_on(want, *owner),
                 (Demand::Want(want), Fate::Grant(content, copies)) => {
-                    self.grant(want, content, copies);
+                    self.grant(want, *content, copies);
                 }
                 (Demand::Want(want), _) => {
                     self.note_asked(want);
@@ -127,15 +127,17 @@ impl<V: View> Sequential<'_, V> {
             _ if is_coming => Fate::Later,
             state if state.is_owned() && !self.is_confirmed() => Fate::Later,
             State::Void | State::Copy => Fate::PassOn(entry.owner),
-            State::Untouched | State::Loading => Fate::Grant(Content::Untouched, 0),
+            State::Untouched | State::Loading => {
+                Fate::Grant(Content::Untouched, RankSet::default())
+            }
             State::Shared | State::Sole if takes_away && self.keeps(page, demand) => Fate::Later,
             State::Shared | State::Sole if want.stores => {
-                let (copies, asker) = (self.pages.copies.of(page), 1 << want.asker.0);
-                let content = match copies & asker {
-                    0 => Content::Sent,
-                    _ => Content::Kept,
+                let mut copies = self.pages.copies.of(page);
+                let content = match copies.remove(want.asker) {
+                    false => Content::Sent,
+                    true => Content::Kept,
                 };
-                Fate::Grant(content, copies & !asker)
+                Fate::Grant(content, copies)
             }
             State::Shared | State::Sole => Fate::Copy,
         }
@@ -203,7 +205,7 @@ impl<V: View> Sequential<'_, V> {
     }
 
     /// Pages are another one's from now on.
-    fn grant(&mut self, want: Want, content: Content, copies: u64) {
+    fn grant(&mut self, want: Want, content: Content, copies: &RankSet) {
         self.have_dropped(want.run, copies, want.asker);
         if content != Content::Untouched {
             self.context.view.set_access(want.run, Access::Read);
@@ -216,7 +218,7 @@ impl<V: View> Sequential<'_, V> {
             let grant = Grant {
                 pages: Pages { run, bytes },
                 content,
-                copies,
+                copies: copies.clone(),
             };
             self.context
                 .tell(want.asker, SequentialMessage::Grant(grant));
@@ -225,7 +227,7 @@ impl<V: View> Sequential<'_, V> {
             if content != Content::Untouched {
                 self.context.cuts.moves_away(page, &self.context.view);
             }
-            self.pages.copies.keep_only(page, None);
+            self.pages.copies.take(page);
             self.pages.renewals.forget(page);
             if self.context.turn.is_possible() {
                 self.pages.taken.insert(page);
@@ -238,9 +240,8 @@ impl<V: View> Sequential<'_, V> {
     }
 
     /// Has others drop their copies of pages, and tell `heir`.
-    pub(super) fn have_dropped(&mut self, run: PageRun, copies: u64, heir: Rank) {
-        let ranks = (0..self.context.size).map(Rank);
-        for rank in ranks.filter(|rank| copies >> rank.0 & 1 == 1) {
+    pub(super) fn have_dropped(&mut self, run: PageRun, copies: &RankSet, heir: Rank) {
+        for rank in copies.iter() {
             let drop = SequentialMessage::Drop { run, heir };
             self.context.tell(rank, drop);
         }

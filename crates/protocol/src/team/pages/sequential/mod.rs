@@ -32,7 +32,7 @@ mod state;
 use plurix_wire::canary::{self, Canary};
 use plurix_wire::message::PageRun;
 use plurix_wire::message::peer::{Content, Grant, Pages, SequentialMessage, ToPeer};
-use plurix_wire::{PageNumber, Rank};
+use plurix_wire::{PageNumber, Rank, RankSet};
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::super::{Context, Error};
@@ -107,12 +107,12 @@ pub(in crate::team) struct SequentialPages {
 }
 
 /// How far a page is on its way to being stored to.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 struct Claim {
-    /// Who had copies when the page was granted: a bit for each rank. `None` before that.
-    copies: Option<u64>,
+    /// Who had copies when the page was granted. `None` before that.
+    copies: Option<RankSet>,
     /// Who has confirmed that his is gone.
-    gone: u64,
+    gone: RankSet,
 }
 
 impl SequentialPages {
@@ -240,7 +240,10 @@ impl<V: View> PageProtocol for Sequential<'_, V> {
             SequentialMessage::Copies(pages) | SequentialMessage::Renewed(pages) => {
                 self.pages.regions.hold(pages.run)
             }
-            SequentialMessage::Grant(grant) => self.pages.regions.hold(grant.pages.run),
+            SequentialMessage::Grant(grant) => {
+                self.pages.regions.hold(grant.pages.run)
+                    && grant.copies.is_within(self.context.size)
+            }
             SequentialMessage::Drop { run, heir } => {
                 self.pages.regions.hold(*run) && self.pages.is_of_team(*heir)
             }
@@ -433,14 +436,14 @@ impl<V: View> Sequential<'_, V> {
                 self.pages.arrived(page, self.context.now);
             } else {
                 entry.state = State::Shared;
-                self.pages.claims.entry(page).or_default().copies = Some(*copies);
+                self.pages.claims.entry(page).or_default().copies = Some(copies.clone());
             }
         }
         if *content == Content::Sent {
             self.pages.fetched.add(pages.run.count);
-            let access = match copies {
-                0 => Access::Write,
-                _ => Access::Read,
+            let access = match copies.is_empty() {
+                true => Access::Write,
+                false => Access::Read,
             };
             self.context.view.bring(pages.run, &pages.bytes, access);
         }
@@ -452,7 +455,7 @@ impl<V: View> Sequential<'_, V> {
     fn take_confirmation(&mut self, from: Rank, run: PageRun) -> Result<(), Error> {
         for page in run.pages() {
             match self.pages.claims.get_mut(&page) {
-                Some(claim) => claim.gone |= 1 << from.0,
+                Some(claim) => claim.gone.insert(from),
                 None if self.pages.unconfirmed > 0 => self.pages.unconfirmed -= 1,
                 None => {
                     let what = "the end of a copy that nobody waits for";
@@ -471,12 +474,13 @@ impl<V: View> Sequential<'_, V> {
         let (mut alone, mut unconfirmed) = (Vec::new(), 0);
         for page in run.pages() {
             let claim = self.pages.claims.get(&page);
-            let Some(copies) = claim.and_then(|claim| Some(claim.copies? & !claim.gone)) else {
+            let left = |claim: &Claim| Some(claim.copies.as_ref()?.len_without(&claim.gone));
+            let Some(copies) = claim.and_then(left) else {
                 continue;
             };
             if copies == 0 || is_early || canary::strikes(Canary::StoreEarly) {
                 alone.push(page);
-                unconfirmed += u64::from(copies.count_ones());
+                unconfirmed += copies;
             }
         }
         if is_early {

@@ -15,7 +15,7 @@
 //! there both sides know it. Here the owner alone does; a question that meets the copy on its way is answered as always.
 
 use plurix_wire::message::peer::{SequentialMessage, Want};
-use plurix_wire::{Interval, PageNumber, Rank};
+use plurix_wire::{Interval, PageNumber, RankSet};
 use rustc_hash::FxHashMap;
 
 use super::state::State;
@@ -39,12 +39,12 @@ pub(super) struct Renewals {
 }
 
 /// How others read a page.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 struct Habit {
     /// Since when copies have been gone,
     gone: Interval,
-    /// and who had them: a bit for each rank.
-    readers: u64,
+    /// and who had them.
+    readers: RankSet,
     /// So many barriers later they are needed again.
     after: u8,
     /// So many times they come unasked,
@@ -55,7 +55,7 @@ struct Habit {
 
 impl Renewals {
     /// Copies of a page go, as the program stores to it.
-    pub(super) fn note_gone(&mut self, page: PageNumber, readers: u64, now: Interval) {
+    pub(super) fn note_gone(&mut self, page: PageNumber, readers: RankSet, now: Interval) {
         let habit = self.habits.entry(page).or_default();
         (habit.gone, habit.readers) = (now, readers);
         if habit.left > 0 {
@@ -88,7 +88,7 @@ impl Renewals {
     }
 
     /// The pages that others will need once this interval has ended, and who.
-    fn take_due(&mut self, now: Interval) -> Vec<(PageNumber, u64)> {
+    fn take_due(&mut self, now: Interval) -> Vec<(PageNumber, RankSet)> {
         let due = self.due.remove(&now.next());
         let mut due = due.unwrap_or_default();
         due.sort_unstable();
@@ -97,7 +97,7 @@ impl Renewals {
         let readers = due.into_iter().filter_map(|page| {
             let habit = self.habits.get_mut(&page)?;
             habit.left = habit.left.saturating_sub(1);
-            Some((page, habit.readers))
+            Some((page, habit.readers.clone()))
         });
         readers.collect()
     }
@@ -122,8 +122,7 @@ impl<V: View> Sequential<'_, V> {
             entry.is_some_and(|entry| entry.state == State::Sole)
         });
         for (run, readers) in runs_alike(&due) {
-            let ranks = (0..self.context.size).map(Rank);
-            for asker in ranks.filter(|rank| readers >> rank.0 & 1 == 1) {
+            for asker in readers.iter() {
                 let want = Want {
                     interval,
                     asker,

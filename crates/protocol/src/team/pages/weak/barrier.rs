@@ -85,7 +85,7 @@ impl<V: View> Weak<'_, V> {
                             return Err(Error::Violation(COORDINATOR, "a move to no copy"));
                         }
                         entry.state = State::Void;
-                        self.pages.copies.keep_only(page, None);
+                        self.pages.copies.take(page);
                         self.context.cuts.moves_away(page, &self.context.view);
                         dropped.push(page);
                     }

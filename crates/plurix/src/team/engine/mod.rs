@@ -11,6 +11,9 @@
 //! is shut while a worker waits for an answer, for to wake the service as well would cost more than the
 //! answer, and it shuts itself when it has woken the service. Whoever puts the baton down opens it.
 
+mod counts;
+mod suspension;
+
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -18,25 +21,32 @@ use plurix_memory::{CommonMemory, View};
 use plurix_net::{Connection, GLANCES, NetError, Spinner};
 use plurix_protocol::Time;
 use plurix_protocol::team::{Boundary, Brought, Command, Error as ProtocolError, Peer};
-use plurix_wire::message::peer::{SequentialMessage, ToPeer, WeakMessage};
+use plurix_wire::message::peer::ToPeer;
 use plurix_wire::message::recovery_line::{Cut, LineState};
 use plurix_wire::{CommitNumber, PageNumber, Rank};
 use rustix::event::PollFlags;
 
-use super::TeamError;
-use super::courier::Courier;
-use super::gate::Sockets;
-use super::keeper::Mailbox;
-use super::mesh::Links;
-use super::monitor::{Drive, Monitor};
-use super::recovery_line::Lines;
-use super::region_counts::{RegionCounts, RegionTable};
-use super::waits::ns;
-use crate::plain;
+use crate::team::TeamError;
+use crate::team::courier::Courier;
+use crate::team::gate::Sockets;
+use crate::team::mesh::Links;
+use crate::team::monitor::{Drive, Monitor};
+use crate::team::recovery_line::Lines;
+use crate::team::region_counts::RegionTable;
+use crate::team::waits::ns;
+pub use counts::Counts;
+pub(super) use suspension::Bench;
 
 /// A worker that others have taken the processor from sleeps at once for no longer than this: it may be
 /// the one that answers for its station.
 const REST_MAX: Duration = Duration::from_millis(4);
+
+/// What ties a station to one formation of its team.
+pub(super) struct Ties {
+    pub(super) links: Links,
+    pub(super) courier: Option<Courier>,
+    pub(super) lines: Lines,
+}
 
 /// What whoever has the baton has.
 pub(super) struct Core {
@@ -61,7 +71,11 @@ pub(super) struct Core {
     failure: Option<TeamError>,
     /// Is told of it first.
     pub(super) on_failure: Option<fn(&TeamError)>,
-    pub(super) roll: Roll,
+    /// Where workers wait who stay when a station is lost, if they can.
+    bench: Option<Arc<Bench>>,
+    /// They have not been sent away by the failure.
+    is_suspended: bool,
+    roll: Roll,
     pub(super) lines: Lines,
     pub(super) counts: Counts,
     pub(super) regions: RegionTable,
@@ -69,49 +83,10 @@ pub(super) struct Core {
 
 /// The workers of this station at a barrier.
 #[derive(Debug, Default)]
-pub(super) struct Roll {
-    pub(super) arrived: u16,
+struct Roll {
+    arrived: usize,
     /// What each brings.
-    pub(super) brings: Vec<u8>,
-}
-
-/// What a station has done for its team.
-#[plain]
-#[derive(Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Counts {
-    /// Accesses that the protocol was asked for.
-    pub faults: u64,
-    /// Messages sent to others.
-    pub messages: u64,
-    /// Bytes of pages and of changes that were sent.
-    pub bytes: u64,
-    /// Runs of pages that were asked of others.
-    pub fetches: u64,
-    /// Messages with changed bytes that were sent.
-    pub changes: u64,
-    /// Pages that came from others.
-    pub pages: u64,
-    /// Pages that others told to have written, at barriers, with locks and flags.
-    pub notices: u64,
-    /// Phases and steps that ran again, since others were faster: those of transactional teams.
-    pub restarts: u64,
-}
-
-impl Counts {
-    /// Those of two stations.
-    pub(super) fn and(self, other: &Self) -> Self {
-        Self {
-            faults: self.faults + other.faults,
-            messages: self.messages + other.messages,
-            bytes: self.bytes + other.bytes,
-            fetches: self.fetches + other.fetches,
-            changes: self.changes + other.changes,
-            pages: self.pages + other.pages,
-            notices: self.notices + other.notices,
-            restarts: self.restarts + other.restarts,
-        }
-    }
+    brings: Vec<u8>,
 }
 
 /// The engine; workers, the handler of faults and the service share it.
@@ -119,19 +94,19 @@ pub(super) struct Engine {
     monitor: Monitor<Core>,
     /// What all stations have in common, if they are on one host.
     pub(super) common: OnceLock<CommonMemory>,
-    /// What the keeper of recovery lines shall do.
-    pub(super) mailbox: Mailbox,
 }
 
 impl Engine {
     pub(super) fn new(
         peer: Peer<View>,
-        (links, courier): (Links, Option<Courier>),
-        lines: Lines,
+        Ties {
+            links,
+            courier,
+            lines,
+        }: Ties,
         spin: Duration,
     ) -> std::io::Result<Self> {
         let gate = Sockets::new(&links)?;
-        let mailbox = lines.mailbox().clone();
         let core = Core {
             links,
             courier,
@@ -145,6 +120,8 @@ impl Engine {
             has_opened: false,
             failure: None,
             on_failure: None,
+            bench: None,
+            is_suspended: false,
             roll: Roll::default(),
             lines,
             counts: Counts::default(),
@@ -155,7 +132,6 @@ impl Engine {
         Ok(Self {
             monitor: Monitor::new(core, gate, spin),
             common: OnceLock::new(),
-            mailbox,
         })
     }
 
@@ -208,13 +184,17 @@ impl Engine {
                 let _ = core.flush();
                 core.fail(why);
             }
+            core.send_workers_away();
         });
     }
 
     /// Leaves the team without a word, unless it has failed already: the others find this station lost, and
     /// wait for whoever takes its place.
     pub(super) fn abandon(&self) {
-        self.lose(TeamError::WorkerFailed);
+        self.monitor.fail(|core| {
+            core.fail(TeamError::WorkerFailed);
+            core.send_workers_away();
+        });
     }
 
     /// The team cannot go on as it is, but another one can be formed.
@@ -228,13 +208,13 @@ impl Engine {
         // If the team cannot go on, nobody wants to know.
         let _ = self.wait(|core| {
             core.lines.end(cut, number, overheard);
+            core.peer.forget_before(core.lines.epoch.line);
             Ok(Some(()))
         });
     }
 
-    /// Ends the service and the keeper.
+    /// Ends the service.
     pub(super) fn end(&self) {
-        self.mailbox.end();
         self.monitor.end();
     }
 }
@@ -273,6 +253,31 @@ impl Core {
         self.lines.go_on_from(number, state.phase);
         self.peer.go_on_from(state.marks);
         Ok(state.phase)
+    }
+
+    /// The worker at this place, of so many at this station, comes to a barrier and brings some bytes. The barrier may be a cut if it
+    /// leads to the `next` phase.
+    pub(super) fn call_roll(
+        &mut self,
+        (place, crew): (usize, usize),
+        bytes: &[u8],
+        next: Option<u64>,
+    ) -> Result<(), TeamError> {
+        self.roll.arrived += 1;
+        if !bytes.is_empty() {
+            self.roll.brings.resize(crew * bytes.len(), 0);
+            self.roll.brings[place * bytes.len()..][..bytes.len()].copy_from_slice(bytes);
+        }
+        if self.roll.arrived < crew {
+            return Ok(());
+        }
+        let Roll { brings, .. } = std::mem::take(&mut self.roll);
+        let brings = (!brings.is_empty()).then_some(brings);
+        let boundary = match next {
+            Some(phase) => self.lines.boundary(phase, self.peer.rank() == Rank(0)),
+            None => Boundary::Within,
+        };
+        Ok(self.peer.arrive(brings, boundary)?)
     }
 
     /// Whether all stations are on this host, and may share memory.
@@ -350,21 +355,6 @@ impl Core {
         self.failure.as_ref()
     }
 
-    /// What the station has done so far.
-    pub(super) fn counts(&self) -> Counts {
-        Counts {
-            pages: self.peer.fetched(),
-            notices: self.peer.notices().map(|(_, pages)| pages).sum(),
-            ..self.counts
-        }
-    }
-
-    /// The same for each region.
-    pub(super) fn region_counts(&self) -> Vec<RegionCounts> {
-        self.regions
-            .counts(&self.peer.notices().collect::<Vec<_>>())
-    }
-
     /// Takes what has come.
     fn receive(&mut self) -> Result<(), TeamError> {
         for rank in 0..self.links.len() {
@@ -405,6 +395,10 @@ impl Core {
 
     /// Sends what is due, as far as the connections take it; returns whether a barrier has opened by that.
     fn flush(&mut self) -> Result<bool, TeamError> {
+        // Workers that were sent away store anywhere, and others who stay must not get such pages.
+        if self.failure.is_some() {
+            return Ok(false);
+        }
         let mut has_opened = false;
         while let Some(command) = self.peer.poll() {
             match command {
@@ -438,42 +432,9 @@ impl Core {
         Ok(has_opened)
     }
 
-    fn count(&mut self, message: &ToPeer) {
-        self.counts.messages += 1;
-        self.regions.send(message);
-        match message {
-            ToPeer::Weak(WeakMessage::Fetch { .. }) => self.counts.fetches += 1,
-            ToPeer::Weak(WeakMessage::Pages { pages, .. })
-            | ToPeer::Sequential(
-                SequentialMessage::Copies(pages) | SequentialMessage::Renewed(pages),
-            ) => {
-                self.counts.bytes += pages.bytes.len() as u64;
-            }
-            ToPeer::Sequential(SequentialMessage::Want(_)) => self.counts.fetches += 1,
-            ToPeer::Sequential(SequentialMessage::Grant(grant)) => {
-                self.counts.bytes += grant.pages.bytes.len() as u64;
-            }
-            ToPeer::Weak(WeakMessage::Changes(changes)) => {
-                self.counts.changes += 1;
-                self.counts.bytes += changes.diffs.as_bytes().len() as u64;
-            }
-            _ => {}
-        }
-    }
-
     fn note(&mut self, outcome: Result<(), TeamError>) {
         if let Err(error) = outcome {
             self.fail(error);
-        }
-    }
-
-    /// The team cannot go on: programs run on with whatever is in memory until they ask the library.
-    fn fail(&mut self, error: TeamError) {
-        if self.failure.is_none() {
-            self.on_failure.iter().for_each(|hear| hear(&error));
-            self.failure = Some(error);
-            // What cannot be opened faults again, and is told the same.
-            let _ = self.peer.view_mut().abandon();
         }
     }
 }

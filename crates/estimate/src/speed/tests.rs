@@ -1,0 +1,139 @@
+//! Small programs of which it is known what they must send.
+
+use super::*;
+
+const PHASES: u64 = 10;
+
+/// What workers do in each phase, which takes each of them a millisecond.
+fn phases(workers: u64, phase: impl Fn(u64, u64) -> Vec<Event>) -> Vec<Vec<Event>> {
+    let end = [Event::Work(1000), Event::EndPhase];
+    let of = |worker| {
+        (0..PHASES)
+            .flat_map(|at| [phase(worker, at), end.to_vec()])
+            .flatten()
+            .collect()
+    };
+    (0..workers).map(of).collect()
+}
+
+fn speeds(workers: &[Vec<Event>]) -> [Speed; 4] {
+    Model::ALL.map(|model| simulate(workers, model, Cluster::default(), &|| ()).unwrap())
+}
+
+/// Each writes its page of one array from its own and its neighbour's of another.
+fn ring(workers: u64) -> Vec<Vec<Event>> {
+    phases(workers, |worker, phase| {
+        let page = |array: u64, worker: u64| PAGE_BYTES * (array % 2 * workers + worker % workers);
+        vec![
+            Event::Read(page(phase, worker), PAGE_BYTES),
+            Event::Read(page(phase, worker + 1), 64),
+            Event::Write(page(phase + 1, worker), PAGE_BYTES),
+        ]
+    })
+}
+
+#[test]
+fn who_shares_nothing_waits_for_nobody_but_at_barriers() {
+    let alone = phases(8, |worker, _| {
+        vec![Event::Write(2 * PAGE_BYTES * worker, 4096)]
+    });
+    let [weak, sequential, update, invalidate] = speeds(&alone);
+    for found in [weak, sequential] {
+        assert_eq!(found.pages, 0, "{found:?}");
+        // A message there and one back for each of the others: at each barrier, and for its page.
+        assert_eq!(found.messages, 2 * 7 * (PHASES + 1), "{found:?}");
+        assert!((7.0..8.0).contains(&found.speed_up), "{found:?}");
+    }
+    for found in [update, invalidate] {
+        assert!(
+            found.bytes > 8 * PHASES * PAGE_BYTES,
+            "all passes the page server: {found:?}"
+        );
+        assert_eq!(found.again, 0, "{found:?}");
+    }
+}
+
+#[test]
+fn two_that_write_one_line_merge_take_turns_or_run_again() {
+    let halves = phases(2, |worker, _| vec![Event::Write(32 * worker, 32)]);
+    let [weak, sequential, update, _] = speeds(&halves);
+    assert!(weak.pages <= PHASES && weak.speed_up > 1.8, "{weak:?}");
+    assert!(sequential.pages >= PHASES - 1, "{sequential:?}");
+    assert_eq!(update.again, PHASES, "{update:?}");
+    assert!(update.speed_up < 1.0, "{update:?}");
+}
+
+#[test]
+fn locks_flags_and_counters_hold_workers_up_on_all_models() {
+    let chain = phases(70, |worker, phase| {
+        let (step, flag) = (Event::Write(0, 8), worker as u32);
+        let mut events = vec![Event::Count(0, 1), Event::Lock(3), step, Event::Unlock(3)];
+        events.extend([
+            Event::Await(flag, (phase + 1) * worker.min(1)),
+            Event::Work(100),
+        ]);
+        events.extend([Event::Raise(flag + 1, phase + 1), Event::Meet]);
+        events
+    });
+    for found in speeds(&chain) {
+        assert!(found.seconds > PHASES as f64 * 70.0 * 100e-6, "{found:?}");
+    }
+}
+
+#[test]
+fn a_thousand_stations_each_get_their_neighbours_page_in_each_phase() {
+    let workers = ring(1000);
+    for model in [Model::Weak, Model::Sequential] {
+        let found = simulate(&workers, model, Cluster::default(), &|| ()).unwrap();
+        assert!(found.pages >= 1000 * (PHASES - 1), "{found:?}");
+        // The first station hears and answers each of them at each barrier.
+        assert!(found.seconds > PHASES as f64 * 2000.0 * 1.5e-6, "{found:?}");
+    }
+}
+
+#[test]
+fn lines_cost_what_the_page_server_takes_in_and_most_if_workers_wait() {
+    let workers = ring(100);
+    let run = |is_blocking: Option<bool>| {
+        let lines = is_blocking.map(|is_blocking| Lines {
+            every: 0.0,
+            is_blocking,
+        });
+        let cluster = Cluster {
+            lines,
+            ..Cluster::default()
+        };
+        simulate(&workers, Model::Weak, cluster, &|| ()).unwrap()
+    };
+    let [none, running, blocking] = [None, Some(false), Some(true)].map(run);
+    assert_eq!([none.lines, blocking.lines], [0, PHASES]);
+    assert!(blocking.bytes > none.bytes + PHASES * 100 * PAGE_BYTES);
+    assert!(none.seconds < running.seconds && running.seconds < blocking.seconds);
+    assert_eq!(run(Some(false)), running, "the same each time");
+}
+
+#[test]
+fn what_cannot_be_played_is_told() {
+    let play =
+        |events: &[Event], model| simulate(&[events.to_vec()], model, Cluster::default(), &|| ());
+    let late = [Event::Write(0, 8), Event::Meet, Event::EndPhase];
+    assert!(play(&late, Model::Weak).is_ok());
+    assert!(matches!(
+        play(&late, Model::Transactional),
+        Err(Error::NotTransactional(_))
+    ));
+    for model in Model::ALL {
+        assert_eq!(
+            play(&[Event::Await(1, 1)], model),
+            Err(Error::Stuck { waiting: 1 })
+        );
+        assert!(matches!(
+            play(&[Event::Unlock(1)], model),
+            Err(Error::Refused(_))
+        ));
+        assert!(matches!(
+            play(&[Event::Read(1 << 60, 1)], model),
+            Err(Error::TooLarge { .. })
+        ));
+    }
+}

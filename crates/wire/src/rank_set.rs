@@ -1,0 +1,133 @@
+//! A set of the stations of a team, as bits.
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::Rank;
+
+const WORD_BITS: usize = u64::BITS as usize;
+
+/// Some ranks. A team of up to 64 stations allocates nothing for it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct RankSet {
+    first: u64,
+    /// The words behind it; no operation leaves a zero at the end.
+    more: Vec<u64>,
+}
+
+impl RankSet {
+    /// Whether it has this one.
+    #[must_use]
+    pub fn contains(&self, rank: Rank) -> bool {
+        let (word, bit) = place(rank);
+        self.words().nth(word).is_some_and(|word| word & bit != 0)
+    }
+
+    /// Adds one.
+    pub fn insert(&mut self, rank: Rank) {
+        match place(rank) {
+            (0, bit) => self.first |= bit,
+            (word, bit) => {
+                self.more.resize(self.more.len().max(word), 0);
+                self.more[word - 1] |= bit;
+            }
+        }
+    }
+
+    /// Takes one out; returns whether it was there.
+    pub fn remove(&mut self, rank: Rank) -> bool {
+        let was_there = self.contains(rank);
+        match place(rank) {
+            _ if !was_there => {}
+            (0, bit) => self.first &= !bit,
+            (word, bit) => self.more[word - 1] &= !bit,
+        }
+        while self.more.pop_if(|last| *last == 0).is_some() {}
+        was_there
+    }
+
+    /// How many it has.
+    #[must_use]
+    pub fn len(&self) -> u64 {
+        self.words().map(|word| u64::from(word.count_ones())).sum()
+    }
+
+    /// Whether it has none.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.words().all(|word| word == 0)
+    }
+
+    /// How many it has that `other` lacks.
+    #[must_use]
+    pub fn len_without(&self, other: &Self) -> u64 {
+        let pairs = self.words().zip(other.words().chain(std::iter::repeat(0)));
+        let left = pairs.map(|(own, other)| u64::from((own & !other).count_ones()));
+        left.sum()
+    }
+
+    /// Whether all are ranks of a team of `size`. To be asked of a set that was received.
+    #[must_use]
+    pub fn is_within(&self, size: u16) -> bool {
+        self.bits().all(|bit| bit < usize::from(size))
+    }
+
+    /// The ranks, ascending.
+    pub fn iter(&self) -> impl Iterator<Item = Rank> {
+        self.bits().map(|bit| Rank(bit as u16))
+    }
+
+    fn words(&self) -> impl Iterator<Item = u64> {
+        std::iter::once(self.first).chain(self.more.iter().copied())
+    }
+
+    fn bits(&self) -> impl Iterator<Item = usize> {
+        self.words().enumerate().flat_map(|(at, word)| {
+            let some = |rest: u64| (rest != 0).then_some(rest);
+            let rests = std::iter::successors(some(word), move |rest| some(rest & (rest - 1)));
+            rests.map(move |rest| at * WORD_BITS + rest.trailing_zeros() as usize)
+        })
+    }
+}
+
+impl FromIterator<Rank> for RankSet {
+    fn from_iter<I: IntoIterator<Item = Rank>>(ranks: I) -> Self {
+        let mut set = Self::default();
+        ranks.into_iter().for_each(|rank| set.insert(rank));
+        set
+    }
+}
+
+/// Which word has a rank, and its bit there.
+fn place(rank: Rank) -> (usize, u64) {
+    let rank = usize::from(rank.0);
+    (rank / WORD_BITS, 1 << (rank % WORD_BITS))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn ranks() -> impl Strategy<Value = BTreeSet<Rank>> {
+        proptest::collection::btree_set((0_u16..200).prop_map(Rank), 0..40)
+    }
+
+    proptest! {
+        #[test]
+        fn it_is_a_set(some in ranks(), others in ranks(), size in 0_u16..220) {
+            let [mut set, other]: [RankSet; 2] = [&some, &others].map(|it| it.iter().copied().collect());
+            prop_assert!(set.iter().eq(some.iter().copied()));
+            prop_assert_eq!(set.len(), some.len() as u64);
+            prop_assert_eq!(set.is_empty(), some.is_empty());
+            prop_assert_eq!(set.is_within(size), some.iter().all(|rank| rank.0 < size));
+            prop_assert_eq!(set.len_without(&other), some.difference(&others).count() as u64);
+            for rank in &others {
+                prop_assert_eq!(set.remove(*rank), some.contains(rank));
+            }
+            prop_assert_eq!(set, some.difference(&others).copied().collect());
+        }
+    }
+}
