@@ -10,6 +10,7 @@
 //! - [`write_set`]: the bytes that one commit changes; the same bytes travel from the writer to
 //!   the leader, into the log, and on to the holders.
 //! - [`diff`]: the bytes that one station changed in pages of a weak region.
+//! - [`byte_ranges`]: which bytes a program has touched.
 //! - [`digest`]: what names the bytes of a page.
 //! - [`message`]: what stations and the leader say.
 //! - [`policy`]: what an owner of a cluster chooses.
@@ -21,6 +22,7 @@
 //! - [`frame`]: how a message becomes bytes on a stream.
 //! - [`canary`]: bugs planted on purpose, in builds that ask for them.
 
+pub mod byte_ranges;
 pub mod canary;
 pub mod diff;
 pub mod digest;
@@ -37,6 +39,7 @@ pub mod redo;
 pub mod servers;
 pub mod write_set;
 
+pub use byte_ranges::ByteRanges;
 pub use diff::{Diffs, DiffsBuilder, LineDiff, PageDiff, PageDiffs};
 pub use digest::{Digest, DigestOf};
 pub use ids::*;

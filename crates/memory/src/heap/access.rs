@@ -112,7 +112,7 @@ impl HeapMemory {
         if !all_marked(at, bytes.len(), |page| self.table.saved(page)) {
             self.first_save(at, bytes.len())?;
         }
-        self.blind.record(offset..offset + bytes.len() as u64);
+        self.blind.add(offset..offset + bytes.len() as u64);
         // SAFETY: `&mut self` excludes every reference into the heap, `bytes` among them.
         unsafe { self.memory.store(at, bytes) };
         Ok(())

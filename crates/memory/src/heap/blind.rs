@@ -4,74 +4,21 @@
 
 use std::ops::Range;
 
-use plurix_wire::LINE_BYTES;
-
-/// Fewer ranges than this are kept as they come.
-const COMPACT_AT_MIN: usize = 256;
-
-/// A set of bytes of the heap, as ranges of offsets.
-pub(super) struct BlindRanges {
-    ranges: Vec<Range<u64>>,
-    /// At this many ranges they are merged, so that a loop over the same bytes needs no memory.
-    compact_at: usize,
-}
-
-impl Default for BlindRanges {
-    fn default() -> Self {
-        Self {
-            ranges: Vec::new(),
-            compact_at: COMPACT_AT_MIN,
-        }
-    }
-}
-
-impl BlindRanges {
-    /// Adds `range`, which is not empty.
-    pub(super) fn record(&mut self, range: Range<u64>) {
-        if let Some(last) = self.ranges.last_mut()
-            && range.start <= last.end
-            && last.start <= range.end
-        {
-            *last = last.start.min(range.start)..last.end.max(range.end);
-            return;
-        }
-        if self.ranges.len() >= self.compact_at {
-            self.compact();
-            self.compact_at = COMPACT_AT_MIN.max(2 * self.ranges.len());
-        }
-        self.ranges.push(range);
-    }
-
-    /// A cursor over the lines that the ranges cover.
-    pub(super) fn cursor(&mut self) -> Cursor<'_> {
-        self.compact();
-        Cursor { rest: &self.ranges }
-    }
-
-    pub(super) fn clear(&mut self) {
-        self.ranges.clear();
-        self.compact_at = COMPACT_AT_MIN;
-    }
-
-    /// Sorts the ranges and joins those that overlap or touch.
-    fn compact(&mut self) {
-        self.ranges.sort_unstable_by_key(|range| range.start);
-        self.ranges.dedup_by(|next, kept| {
-            let joins = next.start <= kept.end;
-            if joins {
-                kept.end = kept.end.max(next.end);
-            }
-            joins
-        });
-    }
-}
+use plurix_wire::{ByteRanges, LINE_BYTES};
 
 /// Returns for ascending lines which of their bytes were overwritten blindly.
 pub(super) struct Cursor<'a> {
     rest: &'a [Range<u64>],
 }
 
-impl Cursor<'_> {
+impl<'a> Cursor<'a> {
+    /// One before the first of these bytes.
+    pub(super) fn over(blind: &'a mut ByteRanges) -> Self {
+        Self {
+            rest: blind.ascending(),
+        }
+    }
+
     /// Whether some of these bytes were overwritten blindly; they come behind those of the call before.
     pub(super) fn touches(&mut self, bytes: &Range<usize>) -> bool {
         self.pass(bytes.start as u64);
@@ -107,9 +54,9 @@ mod tests {
     use super::*;
 
     fn masks(ranges: &[Range<u64>], lines: &[u64]) -> Vec<u64> {
-        let mut blind = BlindRanges::default();
-        ranges.iter().for_each(|range| blind.record(range.clone()));
-        let mut cursor = blind.cursor();
+        let mut blind = ByteRanges::default();
+        ranges.iter().for_each(|range| blind.add(range.clone()));
+        let mut cursor = Cursor::over(&mut blind);
         lines
             .iter()
             .map(|line| cursor.mask(line * LINE_BYTES as u64))
@@ -122,15 +69,5 @@ mod tests {
         assert_eq!(short, [0xff | 1 << 63, 1, 0b1100, 0]);
         let long = masks(&[100..300, 10..110], &[1, 3, 4]);
         assert_eq!(long, [u64::MAX, u64::MAX, (1 << 44) - 1]);
-    }
-
-    #[test]
-    fn overwriting_the_same_bytes_again_and_again_needs_no_memory() {
-        let mut blind = BlindRanges::default();
-        for round in 0..if cfg!(miri) { 1_000 } else { 100_000 } {
-            let start = round % 100 * 64;
-            blind.record(start..start + 8);
-        }
-        assert!(blind.ranges.len() <= 2 * COMPACT_AT_MIN);
     }
 }

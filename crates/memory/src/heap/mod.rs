@@ -27,13 +27,13 @@ use std::io;
 
 use plurix_wire::message::PageRun;
 use plurix_wire::{
-    HEAP_BYTES_MAX, LineMask, PAGE_BYTES, PageBytes, PageNumber, Section, WriteSetBuilder,
+    ByteRanges, HEAP_BYTES_MAX, LineMask, PAGE_BYTES, PageBytes, PageNumber, Section,
+    WriteSetBuilder,
 };
 
 use crate::Error;
 use crate::diff::Comparer;
 use crate::sys::{self, Backend, Mapping};
-use blind::BlindRanges;
 pub use lender::Lender;
 use pending::Pending;
 use table::PageTable;
@@ -55,7 +55,7 @@ pub struct HeapMemory {
     memory: Mapping,
     table: PageTable,
     undo: Undo,
-    blind: BlindRanges,
+    blind: ByteRanges,
     pending: Pending,
     comparer: Comparer,
     builder: WriteSetBuilder,
@@ -109,7 +109,7 @@ impl HeapMemory {
             memory: Mapping::heap(backend, bytes)?,
             table: PageTable::new(backend, bytes / PAGE_BYTES)?,
             undo: Undo::default(),
-            blind: BlindRanges::default(),
+            blind: ByteRanges::default(),
             pending: Pending::default(),
             comparer: Comparer::detect(),
             builder: WriteSetBuilder::new(),

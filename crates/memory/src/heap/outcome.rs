@@ -68,7 +68,7 @@ impl HeapMemory {
             let bytes = unsafe { memory.array::<PAGE_BYTES>(run.start - offset) };
             builder.push(page, offset, &bytes[offset..offset + run.len()]);
         };
-        let mut overwritten = blind.cursor();
+        let mut overwritten = super::blind::Cursor::over(blind);
         let mut pending: Option<Range<usize>> = None;
         let drops_silent_stores = canary::strikes(Canary::DropSilentStores);
         for run in undo.sorted().flat_map(|run| run.pages()) {

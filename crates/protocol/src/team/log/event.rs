@@ -1,12 +1,7 @@
 //! What a log holds of a worker, and what a worker tells it.
 
-use std::ops::Range;
-
 use bytes::Bytes;
-use plurix_wire::SyncId;
-
-/// So many ranges are lent before any are merged.
-const UNMERGED: usize = 1024;
+use plurix_wire::{ByteRanges, SyncId};
 
 /// What others can notice of a worker.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,62 +61,4 @@ pub enum Answer {
 }
 
 /// The bytes that a worker was lent to be changed since its last release or acquire. All of them count as stored.
-#[derive(Debug, Clone, Default)]
-pub struct Lent {
-    ranges: Vec<Range<u64>>,
-    /// How many were left when they were last merged.
-    merged: usize,
-}
-
-impl Lent {
-    /// These are lent, too.
-    pub fn add(&mut self, range: Range<u64>) {
-        match self.ranges.last_mut() {
-            // Rows of an array, one after the other.
-            Some(last) if last.end == range.start => last.end = range.end,
-            Some(last) if *last == range => {}
-            _ => self.ranges.push(range),
-        }
-        if self.ranges.len() > 2 * self.merged + UNMERGED {
-            self.merge();
-        }
-    }
-
-    /// All of them, ascending and apart; none are lent afterwards.
-    pub(super) fn take(&mut self) -> impl Iterator<Item = Range<u64>> {
-        self.merge();
-        self.merged = 0;
-        self.ranges.drain(..)
-    }
-
-    fn merge(&mut self) {
-        self.ranges.retain(|range| !range.is_empty());
-        self.ranges.sort_unstable_by_key(|range| range.start);
-        self.ranges.dedup_by(|next, last| {
-            let touch = next.start <= last.end;
-            if touch {
-                last.end = last.end.max(next.end);
-            }
-            touch
-        });
-        self.merged = self.ranges.len();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_is_lent_again_and_again_takes_no_more_room() {
-        let mut lent = Lent::default();
-        for _ in 0..10_000 {
-            [40..50, 0..8, 4..12, 30..30, 12..16]
-                .into_iter()
-                .for_each(|range| lent.add(range));
-        }
-        assert!(lent.ranges.len() < 2 * UNMERGED);
-        assert_eq!(lent.take().collect::<Vec<_>>(), [0..16, 40..50]);
-        assert_eq!(lent.take().count(), 0);
-    }
-}
+pub type Lent = ByteRanges;

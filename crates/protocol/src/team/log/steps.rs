@@ -160,6 +160,7 @@ impl<V: View> Peer<V> {
         debug_assert!(!self.is_suspended() && !self.is_behind(worker));
         if event.orders_memory() {
             self.log_stores(worker, lent);
+            lent.clear();
         }
         self.logging().worker(worker).wish = Some(event);
     }
@@ -212,7 +213,7 @@ impl<V: View> Peer<V> {
         let is_stored = |offset| {
             view.was_writable(locate(offset).0, since) || canary::strikes(Canary::LogAbsentPage)
         };
-        for mut rest in lent.take() {
+        for mut rest in lent.ascending().iter().cloned() {
             while !rest.is_empty() {
                 let (first, is_so) = (rest.start, is_stored(rest.start));
                 while !rest.is_empty() && is_stored(rest.start) == is_so {
