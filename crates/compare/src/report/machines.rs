@@ -191,7 +191,8 @@ fn check(page: &mut Page, estimated: &[Estimated], studies: &[Study<'_>]) {
         spread("bytes, where any were sent,", bytes),
     ];
     page.paragraph(&format!(
-        "Where there are real runs, the simulator was run as well, with the costs of a message within one machine.{}",
+        "Where there are real runs, the simulator was run as well, with the costs of a message within one machine.{} It counts \
+         more where a program writes what was there before, and for transactions, of which a real run counts the commits alone.",
         spreads.into_iter().flatten().collect::<String>()
     ));
     let head = [
