@@ -35,6 +35,11 @@ fn a_hundred_clusters_pass() {
 }
 
 #[test]
+fn a_page_that_nobody_has_touched_stays_for_the_worker_that_has_waited_for_it() {
+    passes(Stage::Team, 52448, Mask::default());
+}
+
+#[test]
 fn many_teams_pass_and_reach_all_edges() {
     let mut tally = Tally::default();
     // As many as it takes to lose a line that a team went on from, which is seldom.

@@ -127,6 +127,10 @@ impl<V: View> Sequential<'_, V> {
             _ if is_coming => Fate::Later,
             state if state.is_owned() && !self.is_confirmed() => Fate::Later,
             State::Void | State::Copy => Fate::PassOn(entry.owner),
+            // It has come for a worker that is not awake yet. Else two could pass it back and forth for ever.
+            State::Untouched if entry.kept_until > self.context.now && self.keeps(page, demand) => {
+                Fate::Later
+            }
             State::Untouched | State::Loading => {
                 Fate::Grant(Content::Untouched, RankSet::default())
             }
