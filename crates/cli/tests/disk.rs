@@ -132,6 +132,8 @@ fn a_leader_without_room_lets_another_one_lead() {
     let Some(disk) = Disk::new(DISK_MIB) else {
         return;
     };
+    // With room for one segment alone, no checkpoint can help.
+    disk.ballast(BALLAST_MIB + 10);
     let path = |name: &str| disk.outside.path().join(name).display().to_string();
     let addresses = ["a", "b", "c"].map(|name| format!("unix:{}", path(name)));
     let peers = addresses.join(",");
@@ -241,10 +243,6 @@ fn a_full_disk_costs_checkpoints_first_and_nothing_else_while_the_log_has_room()
     for _ in 0..2 * DISK_MIB {
         wait_for("room", || counter.raise(&mut station).ok());
         answered += 1;
-        // A log that outruns the checkpoints by all of the disk waits for an operator.
-        if answered.is_multiple_of(8) {
-            wait_until("a checkpoint", &is_stored);
-        }
     }
     drop(station);
     let (_, errors) = server.end_by(Signal::KILL);
@@ -256,6 +254,42 @@ fn a_full_disk_costs_checkpoints_first_and_nothing_else_while_the_log_has_room()
     assert!(told("checkpoints are taken again") >= 1, "{errors}");
     let _server = disk.server();
     assert_eq!(Counter::value(&mut disk.station()), answered);
+}
+
+#[test]
+fn the_log_leaves_room_for_the_checkpoints_that_shorten_it() {
+    // Three segments would fit, and then no image.
+    let Some(disk) = Disk::new(61) else {
+        return;
+    };
+    let line = disk.server_line(&format!("{SEGMENTS} --every 60min --compress none"));
+    let (server, _) = Member::ready_of(disk.space.plurix(&line));
+    let mut station = disk.station();
+    let counter = Counter::open(&mut station);
+    let commits = 3 * DISK_MIB as u64;
+    (0..commits).for_each(|_| wait_for("room", || counter.raise(&mut station).ok()));
+    drop(station);
+    let (_, errors) = server.end_by(Signal::KILL);
+    assert_eq!(errors.matches("nearly full").count(), 1, "{errors}");
+    assert!(!errors.contains("no room"), "{errors}");
+    let _server = disk.server();
+    assert_eq!(Counter::value(&mut disk.station()), commits);
+}
+
+#[test]
+fn recovery_lines_leave_room_for_checkpoints() {
+    let Some(disk) = Disk::new(DISK_MIB + 16) else {
+        return;
+    };
+    let heap = disk.heap();
+    let run = Member::spawn(disk.space.plurix(&format!(
+        "run jacobi --side 400 --iterations 5000 --stations 2 --every 10ms --compress none --keep 2 --dir {heap} {SEGMENTS} --json"
+    )));
+    let (summary, errors) = run.end_with_output();
+    let summary: serde_json::Value = serde_json::from_str(&summary).expect(&errors);
+    assert_eq!(summary["verified"], true, "{errors}");
+    assert!(errors.contains("nearly full"), "{errors}");
+    assert!(!errors.contains("no room"), "{errors}");
 }
 
 #[test]

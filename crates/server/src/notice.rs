@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plurix_protocol::leader::Leader;
-use plurix_store::{Checkpoint, CheckpointError, Space};
+use plurix_store::{Checkpoint, CheckpointError, Pressure, Space};
 use plurix_wire::{CheckpointId, CommitNumber, Generation, Term};
 use tracing::{info, warn};
 
@@ -27,6 +27,11 @@ pub enum Notice {
     LogHasRoom {
         /// Where the log is.
         log: PathBuf,
+    },
+    /// The disk is so full that checkpoints are taken before they are due, and commits may wait for them. Told once.
+    DiskNearlyFull {
+        /// Where the heap is.
+        dir: PathBuf,
     },
     /// This one of several page servers leads from now on.
     Leads {
@@ -106,6 +111,12 @@ impl fmt::Display for Notice {
                 log.display()
             ),
             Self::LogHasRoom { log } => write!(f, "the log in {} has room again", log.display()),
+            Self::DiskNearlyFull { dir } => write!(
+                f,
+                "warning: the disk of {} is nearly full: checkpoints are taken early to keep the log short, \
+                 and commits may wait for them; more room there makes programs faster",
+                dir.display()
+            ),
             Self::Leads { term } => write!(f, "this page server leads in term {}", term.0),
             Self::BeginsAnew => write!(f, "another page server leads; this one begins anew"),
             Self::WentBack { commit } => write!(
@@ -158,6 +169,7 @@ impl fmt::Display for Notice {
 pub(super) struct Notices {
     tell: Option<Box<dyn FnMut(Notice) + Send>>,
     is_short: bool,
+    was_nearly_full: bool,
     has_failed: bool,
     /// What was told of lost commits.
     lost: u64,
@@ -183,6 +195,14 @@ impl Notices {
         };
         self.is_short = !self.is_short;
         self.tell(notice);
+    }
+
+    /// Tells the first time that the disk is nearly full. That comes and goes with each segment of the log.
+    pub(super) fn pressure(&mut self, pressure: Pressure, log: &Path) {
+        if pressure != Pressure::Low && !std::mem::replace(&mut self.was_nearly_full, true) {
+            let dir = log.parent().unwrap_or(log).to_owned();
+            self.tell(Notice::DiskNearlyFull { dir });
+        }
     }
 
     /// Tells what became of a checkpoint.

@@ -215,6 +215,8 @@ impl PageServer {
         }
         // After the replies have left; nobody waits for this.
         self.notices.space(self.core.maintain(now), &self.log);
+        self.notices
+            .pressure(self.core.store().pressure(), &self.log);
         self.core.give_way(now)?;
         self.go_on_with_checkpoint(now)?;
         if let Some(pages) = self.core.preload() {

@@ -175,6 +175,8 @@ pub enum Mark {
         CheckpointTaken = "checkpoint taken",
         /// A checkpoint was not taken, for the disk was full or failed.
         CheckpointFailed = "checkpoint not taken",
+        /// The disk was so full that a checkpoint had to come before the log could grow.
+        LogYielded = "log yielded to a checkpoint",
         /// A page server started from a checkpoint.
         CheckpointRestored = "started from a checkpoint",
         /// Pages of an old image were carried into a new one.

@@ -71,6 +71,9 @@ pub trait Disk {
     /// Writes again what the kernel's cache has of a segment, and returns when it is on disk.
     fn rewrite(&mut self, part: &Unsynced) -> io::Result<()>;
 
+    /// Bytes that new files may take, if that is known.
+    fn free_bytes(&self) -> Option<u64>;
+
     /// Creates a segment, and returns when it is ready.
     fn create(&mut self, segment: NewSegment) -> io::Result<Self::File>;
 

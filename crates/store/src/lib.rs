@@ -62,7 +62,7 @@ pub use real::{
     remove_heap,
 };
 pub use replay::{Recovered, Torn};
-pub use store::Store;
+pub use store::{Outlook, Pressure, Store};
 pub use transfer::{
     Description, ExportOptions, Exported, ImageCopy, ImportOptions, Imported, copy_heap, import,
     import_copies,

@@ -284,13 +284,19 @@ impl<F: SegmentFile> Log<F> {
                 }
             },
             Space::Ample | Space::Short(_) => {
-                if self.wants_spare() && now >= self.retry_at && self.failed.is_none() {
+                if self.wants_segment(now) {
                     disk.start_create(self.shape.segment(self.end.index + 1));
                     self.space = Space::Preparing;
                 }
             }
         }
         &self.space
+    }
+
+    /// Whether [`maintain`](Self::maintain) would begin to prepare a segment.
+    pub(crate) fn wants_segment(&self, now: Duration) -> bool {
+        let is_preparing = matches!(self.space, Space::Preparing);
+        self.wants_spare() && !is_preparing && now >= self.retry_at && self.failed.is_none()
     }
 
     fn wants_spare(&self) -> bool {

@@ -10,4 +10,5 @@ mod faults;
 mod format;
 mod go_back;
 mod real_disk;
+mod room;
 mod transfer;

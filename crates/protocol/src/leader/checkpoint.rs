@@ -162,6 +162,23 @@ impl Leader {
         }
     }
 
+    /// So many changed pages are in no checkpoint yet; `None` unless checkpoints are taken unasked.
+    #[must_use]
+    pub fn unstored_pages(&self) -> Option<u64> {
+        let pages = self.pages.freezing.unstored();
+        self.settings.checkpoint.map(|_| pages)
+    }
+
+    /// The disk is filling up, and checkpoints let the old log go: takes one at once. Also one that has nothing new,
+    /// as the log is kept from the second newest on.
+    pub fn shorten_log(&mut self, now: Time) {
+        if self.is_checkpointing() {
+            self.hurry_checkpoint();
+        } else if now >= *self.checkpointing.retry {
+            self.want_checkpoint(now);
+        }
+    }
+
     /// Begins a checkpoint if it is time.
     pub(super) fn checkpoint_if_due(&mut self, now: Time) {
         let is_within_line = self.is_within_line() || self.line_log.staged.is_begun();

@@ -43,6 +43,8 @@ pub(super) struct LineLog {
     due: Time,
     /// Since when the log has had no room.
     stalled: Option<Time>,
+    /// No line begins, so that checkpoints can.
+    is_held: bool,
     /// What a replay has read of a line so far.
     pub(super) staged: StagedLine,
 }
@@ -101,6 +103,9 @@ impl Leader {
     /// Writes up to `most` pages, or behind the last one takes the line, which counts as so many; returns how
     /// many it has written, if the log has room.
     fn write_some(&mut self, now: Time, team: TeamId, most: usize) -> Option<usize> {
+        if self.line_log.is_held && !self.is_within_line() {
+            return None;
+        }
         // Half of the room is for commits that come meanwhile.
         let fits = (self.room / 2 / PAGE_RECORD_BYTES).min(most as u64) as usize;
         let forming = self.recovery_lines.forming.get_mut(&team)?;
@@ -141,6 +146,17 @@ impl Leader {
             self.counters.log_full += 1;
             self.refuse_line(team, LineRefusal::LogFull);
         }
+    }
+
+    /// Whether lines wait as if the log had no room. One that has begun goes on, for no checkpoint can before its end.
+    pub fn hold_lines(&mut self, holds: bool) {
+        self.line_log.is_held = holds;
+    }
+
+    /// Whether a line that has begun waits for room. No checkpoint can give it any.
+    #[must_use]
+    pub fn is_stalled_within_line(&self) -> bool {
+        self.line_log.stalled.is_some() && self.is_within_line()
     }
 
     /// Whether some pages of a line are in the log, and others are to follow.

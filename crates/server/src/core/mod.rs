@@ -25,7 +25,8 @@ use plurix_protocol::leader::{Command, Event, Leader, ReplayError, Settings};
 use plurix_protocol::replication::Replica;
 use plurix_protocol::{ConnectionId, Time};
 use plurix_store::{
-    AppendError, Checkpoint, CheckpointError, Cut, Disk, Recovered, Space, Store, StoredPages,
+    AppendError, Checkpoint, CheckpointError, Cut, Disk, Outlook, Pressure, Recovered, Space,
+    Store, StoredPages,
 };
 use plurix_wire::message::replication::ToServer;
 use plurix_wire::message::{Status, ToStation};
@@ -337,13 +338,39 @@ impl<D: Disk> Core<D> {
         Ok(true)
     }
 
-    /// Has room prepared in the log in time. To be called often.
+    /// Has room prepared in the log in time, and some left for checkpoints. To be called often.
     pub fn maintain(&mut self, now: Time) -> &Space {
-        self.store.maintain(Duration::from_nanos(now.0))
+        let next = self.leader.unstored_pages().map(|pages| Outlook {
+            pages,
+            // Who follows cannot refuse a record.
+            log_may_wait: self.leads() && !self.leader.is_stalled_within_line(),
+        });
+        self.store.maintain_for(Duration::from_nanos(now.0), next)
+    }
+
+    /// Takes checkpoints early while the disk is nearly full.
+    fn relieve_disk(&mut self, now: Time) -> Result<(), ServerError> {
+        let pressure = self.store.pressure();
+        self.leader.hold_lines(pressure == Pressure::Critical);
+        if pressure == Pressure::Low {
+            return Ok(());
+        }
+        self.leader.shorten_log(now);
+        self.write(now)
+    }
+
+    /// Carries out what the leader wants.
+    fn write(&mut self, now: Time) -> Result<(), ServerError> {
+        while let Some(command) = self.leader.poll() {
+            let output = self.carry_out(now, command)?;
+            self.outputs.extend(output);
+        }
+        Ok(())
     }
 
     /// Lets the running checkpoint go on. Waits for the disk only if everybody is to wait.
     pub fn go_on_with_checkpoint(&mut self, now: Time) -> Result<Progress, ServerError> {
+        self.relieve_disk(now)?;
         if !self.store.is_checkpointing() {
             return Ok(Progress::Rests);
         }
@@ -392,10 +419,7 @@ impl<D: Disk> Core<D> {
         };
         // Pages that are on disk can be collected once they are loaded.
         self.collects_more = pages.len() == most && most < room || self.leader.has_commands();
-        while let Some(command) = self.leader.poll() {
-            let output = self.carry_out(now, command)?;
-            self.outputs.extend(output);
-        }
+        self.write(now)?;
         if !pages.is_empty() {
             self.store.add_to_checkpoint(pages);
         }

@@ -159,15 +159,6 @@ impl<D: Disk> Core<D> {
             .expect("there are several page servers")
     }
 
-    /// Carries out what the leader wants.
-    fn write(&mut self, now: Time) -> Result<(), ServerError> {
-        while let Some(command) = self.leader.poll() {
-            let output = self.carry_out(now, command)?;
-            self.outputs.extend(output);
-        }
-        Ok(())
-    }
-
     fn obey(&mut self, now: Time) -> Result<(), ServerError> {
         while let Some(command) = self.replica_mut().poll() {
             match command {

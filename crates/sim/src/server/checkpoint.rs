@@ -2,11 +2,11 @@
 
 use plurix_server::core::Progress;
 use plurix_store::simulated::SimulatedDisk;
-use plurix_store::{Base, CheckpointError, Store};
+use plurix_store::{Base, CheckpointError, Pressure, Store};
 use plurix_wire::PAGE_BYTES;
 use plurix_wire::record::Record;
 
-use super::broken;
+use super::{Process, broken};
 use crate::oracle::{Violation, checkpoints};
 use crate::queue::Due;
 use crate::tally::Mark;
@@ -41,6 +41,10 @@ impl World {
 
     /// Lets the running checkpoint go on: at once to its end, if everybody waits for it.
     pub(super) fn go_on_with_checkpoint(&mut self) -> Result<(), Violation> {
+        let is_critical = |it: &Process| it.core.store().pressure() == Pressure::Critical;
+        if self.server.process.as_ref().is_some_and(is_critical) {
+            self.tally.mark(Mark::LogYielded);
+        }
         for _ in 0..STEPS_MAX {
             let progress = self.drive(|core, now| core.go_on_with_checkpoint(now))?;
             if self.has_died() {

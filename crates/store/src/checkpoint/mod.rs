@@ -71,6 +71,10 @@ pub(crate) struct Checkpoints {
     manifest: Manifest,
     locations: Arc<RwLock<Locations>>,
     running: Option<Running>,
+    /// The last one was not taken.
+    has_failed: bool,
+    /// Jobs that remove garbage, and are not done yet.
+    removals: Arc<AtomicU64>,
 }
 
 /// A checkpoint that is being taken.
@@ -195,6 +199,8 @@ impl Checkpoints {
             manifest,
             locations: Arc::default(),
             running: None,
+            has_failed: false,
+            removals: Arc::default(),
         }
     }
 
@@ -212,6 +218,15 @@ impl Checkpoints {
 
     pub(crate) fn is_running(&self) -> bool {
         self.running.is_some()
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        self.has_failed
+    }
+
+    /// Whether room is being given back.
+    pub(crate) fn is_removing(&self) -> bool {
+        self.removals.load(Ordering::Acquire) > 0
     }
 
     /// Begins a checkpoint at the end of the log, which is at `position`.
@@ -305,13 +320,13 @@ impl Checkpoints {
             None => {}
             Some(Ok(Done::Imaged(imaged))) => running.stage = Stage::AwaitingLog(imaged),
             Some(Ok(Done::Published(manifest))) => {
-                self.running = None;
+                (self.running, self.has_failed) = (None, false);
                 self.manifest = manifest;
                 let newest = self.manifest.checkpoints.last();
                 return newest.cloned().map(Ok);
             }
             Some(Err(error)) => {
-                self.running = None;
+                (self.running, self.has_failed) = (None, true);
                 self.remove_garbage(disk);
                 return Some(Err(error));
             }
@@ -359,7 +374,13 @@ impl Checkpoints {
 
     /// Removes what no checkpoint needs.
     pub(crate) fn remove_garbage(&self, disk: &mut impl Disk) {
-        disk.start(steps::remove_garbage(&self.manifest));
+        let remove = steps::remove_garbage(&self.manifest);
+        let removals = Arc::clone(&self.removals);
+        removals.fetch_add(1, Ordering::Relaxed);
+        disk.start(Box::new(move |files| {
+            remove(files);
+            removals.fetch_sub(1, Ordering::Release);
+        }));
     }
 }
 

@@ -180,6 +180,12 @@ impl Disk for RealDisk {
         rewrite(&*self.directory, part)
     }
 
+    fn free_bytes(&self) -> Option<u64> {
+        let found = rustix::fs::statvfs(self.directory.path("")).ok()?;
+        // A file system without a limit says that it has no blocks.
+        (found.f_blocks > 0).then(|| found.f_bavail.saturating_mul(found.f_frsize))
+    }
+
     fn create(&mut self, segment: NewSegment) -> io::Result<MappedSegment> {
         create(&self.directory.path(""), &segment)
     }

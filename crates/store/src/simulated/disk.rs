@@ -130,6 +130,10 @@ impl Disk for SimulatedDisk {
         self.process.step()?.sync(&part.name)
     }
 
+    fn free_bytes(&self) -> Option<u64> {
+        self.process.machine.state().free_bytes
+    }
+
     fn create(&mut self, segment: NewSegment) -> io::Result<SimulatedSegment> {
         let mut state = self.process.machine.state();
         let unfinished = format!("{}{UNFINISHED}", segment.name);

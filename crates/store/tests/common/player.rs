@@ -176,6 +176,11 @@ impl<D: Disk> Player<D> {
         // Once to ask for the next segment, and once to take it.
         self.store.maintain(Duration::ZERO);
         self.store.maintain(Duration::ZERO);
+        self.append_if_it_fits(record)
+    }
+
+    /// The same, without asking for room.
+    pub(crate) fn append_if_it_fits(&mut self, record: &Record) -> bool {
         if record.encoded_bytes() as u64 > self.store.room() {
             return false;
         }

@@ -31,6 +31,11 @@ impl Freezing {
         self.dirty.len()
     }
 
+    /// Pages that the running checkpoint and the next one will write.
+    pub(crate) fn unstored(&self) -> u64 {
+        self.frozen.len() + self.dirty.len()
+    }
+
     /// A commit changes `page`; returns whether it is the first one since the last cut.
     pub(super) fn changes(&mut self, page: PageNumber) -> bool {
         self.dirty.insert(page)

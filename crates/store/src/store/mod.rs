@@ -1,7 +1,7 @@
 //! The store of one page server: opens its directory, replays the log, and is then led through
 //! terms and generations.
 
-use std::time::Duration;
+mod room;
 
 use plurix_wire::canary::{self, Canary};
 use plurix_wire::record::{Body, Record, Stamp};
@@ -20,6 +20,8 @@ use crate::options::Options;
 use crate::repair;
 use crate::replay::{Recovered, Stop, Walk};
 use crate::segment;
+use room::Room;
+pub use room::{Outlook, Pressure};
 
 /// A page server's disk. Locked until dropped; dropping it without the mark of an orderly end
 /// ([`Body::Clean`]) is like the death of the process.
@@ -37,6 +39,7 @@ pub struct Store<D: Disk> {
     /// The generation that must begin before the next commit.
     pending: Option<Generation>,
     leading: bool,
+    room: Room,
 }
 
 impl<D: Disk> Store<D> {
@@ -69,6 +72,7 @@ impl<D: Disk> Store<D> {
             log: None,
             pending: None,
             leading: false,
+            room: Room::default(),
         })
     }
 
@@ -401,13 +405,6 @@ impl<D: Disk> Store<D> {
     #[must_use]
     pub fn control_room(&self) -> u64 {
         self.log().free()
-    }
-
-    /// Prepares the next segment in the background when the current one fills up. To be called
-    /// often; cheap when there is nothing to do. `now` is the time since any fixed moment.
-    pub fn maintain(&mut self, now: Duration) -> &Space {
-        let log = self.log.as_mut().expect("the log is replayed first");
-        log.maintain(&mut self.disk, now)
     }
 
     /// Whether the log can go on, as of the last [`maintain`](Self::maintain).
