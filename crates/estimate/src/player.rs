@@ -39,7 +39,8 @@ struct Sums {
     saved_bytes: u64,
     logged_bytes: u64,
     stations_back: u64,
-    lost: u64,
+    /// In picoseconds, of which 64 bits hold no more than some months.
+    lost: u128,
     checkpoints_lost: u64,
     to_the_beginning: u64,
 }
@@ -158,7 +159,7 @@ impl Player {
         };
         let mut furthest = 0;
         for &(station, interval) in &from {
-            self.sums.lost += now - self.history.begin(Touch { station, interval });
+            self.sums.lost += u128::from(now - self.history.begin(Touch { station, interval }));
             furthest = furthest.max(self.history.now(station).interval - interval);
         }
         self.sums.stations_back += from.len() as u64;
@@ -187,7 +188,7 @@ impl Player {
             saved_bytes,
             logged_bytes,
             stations_back: of(stations_back, self.died),
-            lost: of(lost, self.died) / (stations * self.every) as f64,
+            lost: lost as f64 / self.died.max(1) as f64 / (stations as f64 * self.every as f64),
             checkpoints_lost: of(checkpoints_lost, self.died),
             to_the_beginning: of(to_the_beginning, self.died),
         }
@@ -202,6 +203,27 @@ mod tests {
         checkpoints: 20,
         deaths: 100,
     };
+
+    #[test]
+    fn a_long_program_loses_as_many_intervals_as_a_short_one() {
+        let settings = Settings {
+            deaths: 10_000,
+            ..SETTINGS
+        };
+        let lost = |microseconds| {
+            let phase = [
+                Event::Write(0, 64),
+                Event::Work(microseconds),
+                Event::EndPhase,
+            ];
+            let workers = vec![phase.repeat(200); 100];
+            let found = play(&workers, Strategy::Coordinated, settings);
+            found.expect("all come to their end").lost
+        };
+        // A fifth of a second, and an hour.
+        let (short, long) = (lost(1000), lost(18_000_000));
+        assert!(short > 0.0 && (short - long).abs() < 0.01, "{short} {long}");
+    }
 
     /// Workers in a row that read what their neighbours have written in the phase before.
     fn row(workers: u64, phases: usize) -> Vec<Vec<Event>> {

@@ -21,6 +21,9 @@ use serde::{Deserialize, Serialize};
 use super::player::PAGE_BYTES;
 use crate::app::AppError;
 
+/// All workers together work no longer, in microseconds: a hundred days. Simulations count twice as many in 64 bits.
+const WORK_MAX: u128 = 100 * 24 * 60 * 60 * 1_000_000;
+
 /// No trace has more events of one worker: what says so is damaged.
 const EVENTS_MAX: u64 = 1 << 32;
 
@@ -109,8 +112,15 @@ impl Trace {
         }
     }
 
-    /// Whether all that is touched is there, and all workers have the same phases.
+    /// Whether all that is touched is there, all workers have the same phases, and their work is not endless.
     fn is_possible(&self) -> bool {
+        let work = |event: &Event| match *event {
+            Event::Work(microseconds) => u128::from(microseconds),
+            _ => 0,
+        };
+        if self.workers.iter().flatten().map(work).sum::<u128>() > WORK_MAX {
+            return false;
+        }
         let is_there = |event: &Event| match *event {
             Event::Read(at, bytes) | Event::Write(at, bytes) => {
                 let is_whole = |it: u64| !self.is_by_page || it.is_multiple_of(PAGE_BYTES as u64);
@@ -282,7 +292,9 @@ mod tests {
         beyond.workers[0][1] = Event::Read(8000, 193);
         let mut fewer_phases = trace();
         fewer_phases.workers[1].remove(1);
-        for wrong in [beyond, fewer_phases] {
+        let mut endless = trace();
+        endless.workers[0][3] = Event::Work(u64::MAX);
+        for wrong in [beyond, fewer_phases, endless] {
             assert!(Trace::decode(&wrong.encode()).is_err(), "{wrong:?}");
         }
     }
