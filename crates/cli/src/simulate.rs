@@ -32,7 +32,7 @@ pub(crate) struct Options {
     /// What workers see of each other's stores; each model if none is named.
     #[arg(long)]
     model: Option<Memory>,
-    /// Where the bytes of commits are, for transactions; both if none is named.
+    /// Transactions alone, with the bytes of commits there; both ways if none is named.
     #[arg(long, value_parser = one_of(Coherence::ALL, Coherence::name))]
     coherence: Option<Coherence>,
     /// Recovery lines of weak and sequential teams.
@@ -42,10 +42,10 @@ pub(crate) struct Options {
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
     every: Duration,
     /// How long a small message takes there and back.
-    #[arg(long, value_name = "TIME", default_value = "30us", value_parser = parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "30us", value_parser = parse_round_trip)]
     round_trip: Duration,
     /// What each machine can send in a second, and receive.
-    #[arg(long, value_name = "SIZE", default_value = "1200MiB", value_parser = parse_bytes)]
+    #[arg(long, value_name = "SIZE", default_value = "1200MiB", value_parser = parse_bandwidth)]
     bandwidth: u64,
     /// Print JSON.
     #[arg(long)]
@@ -81,6 +81,19 @@ struct Found {
     left_out: Vec<(Model, String)>,
 }
 
+/// On a slower network, virtual time would soon be more than 64 bits count.
+fn parse_round_trip(text: &str) -> Result<Duration, String> {
+    let time = parse_duration(text)?;
+    let fits = time <= Duration::from_secs(1);
+    fits.then_some(time).ok_or("give 1s or less".to_owned())
+}
+
+fn parse_bandwidth(text: &str) -> Result<u64, String> {
+    let bytes = parse_bytes(text)?;
+    let fits = bytes >= 1 << 20;
+    fits.then_some(bytes).ok_or("give 1MiB or more".to_owned())
+}
+
 impl Options {
     fn models(&self) -> Vec<Model> {
         let is_wanted = |model: &Model| {
@@ -92,8 +105,8 @@ impl Options {
             };
             let has_lines = self.checkpoint != Checkpoint::None;
             self.model.is_none_or(|it| it == memory)
-                && coherence
-                    .is_none_or(|it| !has_lines && self.coherence.is_none_or(|wanted| wanted == it))
+                && self.coherence.is_none_or(|it| Some(it) == coherence)
+                && !(has_lines && memory == Memory::Transactional)
         };
         Model::ALL.into_iter().filter(is_wanted).collect()
     }
@@ -105,8 +118,8 @@ impl Options {
         };
         Cluster {
             network: Network {
-                round_trip: self.round_trip.as_secs_f64().min(1.0),
-                bandwidth: self.bandwidth.max(1 << 20) as f64,
+                round_trip: self.round_trip.as_secs_f64(),
+                bandwidth: self.bandwidth as f64,
                 ..Network::default()
             },
             lines: (self.checkpoint != Checkpoint::None).then_some(lines),
@@ -117,7 +130,12 @@ impl Options {
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let (models, cluster) = (options.models(), options.cluster());
     if models.is_empty() {
-        let why = "checkpoints of a page server are not simulated; leave --checkpoint out, or choose another --model";
+        let why = match options.model {
+            Some(Memory::Weak | Memory::Sequential) => "--coherence is for --model transactional",
+            _ => {
+                "checkpoints of a page server are not simulated; leave --checkpoint out, or choose another --model"
+            }
+        };
         return Err(Usage(why.to_owned()).into());
     }
     let (trace, recorded_workers) = options.recording.read()?;

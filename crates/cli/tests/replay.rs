@@ -122,6 +122,13 @@ fn a_trace_is_played_by_the_protocols_on_a_thousand_simulated_stations() {
         "simulate {trace} --model transactional --checkpoint blocking"
     ));
     assert_fails(&unknown, 2, &["are not simulated"]);
+    for (wrong, why) in [
+        ("--round-trip 10s", "1s or less"),
+        ("--bandwidth 1KiB", "1MiB or more"),
+        ("--model weak --coherence update", "is for --model"),
+    ] {
+        assert_fails(&output(&format!("simulate {trace} {wrong}")), 2, &[why]);
+    }
     assert_fails(
         &output(&format!("simulate {trace} --stations 30000")),
         1,
