@@ -40,10 +40,7 @@ pub(crate) fn fuzz(root: &Path, options: &Options) -> Result<()> {
         Some(name) => bail!("there is no target '{name}'; there are {}", all.join(", ")),
     };
     if options.if_possible && !has_cpp_compiler() {
-        println!(
-            "SKIPPED: there is no C++ compiler to build libFuzzer with, so nothing was fuzzed under \
-             coverage; cargo test -p plurix-fuzz did run the targets"
-        );
+        plurix_skip::skip("c++", "libFuzzer cannot be built without a C++ compiler");
         return Ok(());
     }
     build(root)?;

@@ -127,10 +127,10 @@ fn run(options: &Options) -> Result<ExitCode> {
     if options.networks {
         match missing_on_networks(&settings) {
             Err(why) => {
-                println!("SKIPPED: no networks: {why}");
+                plurix_skip::skip("namespaces", why);
                 return Ok(ExitCode::SUCCESS);
             }
-            Ok(Some(why)) => println!("SKIPPED: no slow and lossy links: {why}"),
+            Ok(Some(why)) => plurix_skip::skip("netem", format!("no slow or lossy links: {why}")),
             Ok(None) => {}
         }
     }

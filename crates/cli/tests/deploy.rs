@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use plurix_skip::require_program;
 use serde_json::Value;
 
 use crate::common::{PLURIX, json};
@@ -14,16 +15,6 @@ fn deploy() -> PathBuf {
 
 fn text(name: &str) -> String {
     fs::read_to_string(deploy().join(name)).unwrap()
-}
-
-/// Whether `tool` can be run here; says so if not.
-fn has(tool: &str, argument: &str) -> bool {
-    let found = Command::new(tool).arg(argument).output();
-    let found = found.is_ok_and(|output| output.status.success());
-    if !found {
-        eprintln!("SKIPPED: {tool} is not here");
-    }
-    found
 }
 
 #[track_caller]
@@ -51,7 +42,7 @@ fn systemd_takes_the_units() {
             .lines()
             .find_map(|line| line.strip_prefix("ExecStart="));
         takes(line.unwrap().split(' ').skip(1));
-        if has("systemd-analyze", "--version") {
+        if require_program("systemd-analyze", &["--version"]) {
             let path = dir.path().join(name);
             fs::write(&path, unit.replace("/usr/local/bin/plurix", PLURIX)).unwrap();
             let said = succeeds(Command::new("systemd-analyze").arg("verify").arg(&path));
@@ -64,10 +55,10 @@ fn systemd_takes_the_units() {
 #[test]
 fn the_manifests_are_yaml_with_commands_that_exist() {
     let path = deploy().join("kubernetes");
-    if has("kubectl", "--help") {
+    if require_program("kubectl", &["--help"]) {
         succeeds(Command::new("kubectl").arg("kustomize").arg(&path));
     }
-    if !has("python3", "-cimport yaml") {
+    if !require_program("python3", &["-cimport yaml"]) {
         return;
     }
     let to_json = "import json, sys, yaml; print(json.dumps(list(yaml.safe_load_all(sys.stdin))))";

@@ -180,7 +180,7 @@ fn a_page_server_that_still_reads_its_heap_is_alive_and_ends_when_it_is_told_to(
         command
     };
     if !first_process("true").status().unwrap().success() {
-        eprintln!("SKIPPED: no right to make a namespace of processes");
+        plurix_skip::skip("namespaces", "cannot create a PID namespace");
         return;
     }
     let mut command = first_process(PLURIX);

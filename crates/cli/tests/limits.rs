@@ -48,7 +48,7 @@ fn without_locks(arguments: &str) -> Option<Output> {
         .ok()
         .filter(|output| !errors(output).starts_with("strace:"));
     if output.is_none() {
-        eprintln!("SKIPPED: strace cannot be used here");
+        plurix_skip::skip("strace", "strace is missing or may not trace");
     }
     output
 }

@@ -46,8 +46,7 @@ fn a_recorded_program_is_played_on_any_model_and_survives_a_death() {
 
 #[test]
 fn an_ordinary_program_with_threads_is_recorded_by_its_page_faults() {
-    if Command::new("cc").arg("--version").output().is_err() {
-        println!("SKIPPED: there is no C compiler, so no program with threads was recorded");
+    if !plurix_skip::require_program("cc", &["--version"]) {
         return;
     }
     let dir = tempfile::tempdir().unwrap();

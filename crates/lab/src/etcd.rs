@@ -330,9 +330,10 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs etcd, which only a benchmark uses"]
     fn counters_are_incremented_once_each() {
         let Some(cluster) = Cluster::start().unwrap() else {
-            eprintln!("skipped: etcd is not installed");
+            plurix_skip::skip("etcd", "etcd is not installed");
             return;
         };
         let mut client = Client::connect(&cluster.addresses[0]).unwrap();

@@ -62,13 +62,13 @@ mod tests {
     #[test]
     fn slices_become_shorter_and_never_longer() {
         let Some(before) = slice() else {
-            eprintln!("skipped: this system does not tell how long slices are");
+            plurix_skip::skip("time-slices", "the kernel does not report time slices");
             return;
         };
         let wished = before / 4;
         ask_for_time_slices(wished);
         if slice() == Some(before) {
-            eprintln!("skipped: this system does not grant them");
+            plurix_skip::skip("time-slices", "the kernel ignores requested time slices");
             return;
         }
         assert_eq!(slice(), Some(wished));

@@ -138,7 +138,7 @@ mod tests {
             ("[::]", ["::1", "127.0.0.1"]),
         ] {
             let Ok((listener, port)) = listen(all) else {
-                eprintln!("SKIPPED: {all} is not to be had here");
+                plurix_skip::skip("ipv6", format!("cannot listen on {all}"));
                 continue;
             };
             let _beside = listener.beside();

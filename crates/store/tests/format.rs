@@ -188,7 +188,7 @@ fn make() -> Machine {
 
 #[test]
 #[ignore = "writes the fixture of the newest version anew"]
-fn write_the_fixture() {
+fn not_a_test_write_the_fixture() {
     let machine = make();
     let names = machine.names().into_iter();
     let files: Vec<_> = names

@@ -145,7 +145,7 @@ fn the_lock_ends_although_a_process_is_being_started() {
     let path = directory.path().canonicalize().expect("is there").join("s");
     let first = lead(RealDisk::new(&path), options(Memory, 1)).expect("leads");
     let Ok(_inherited) = inherited(&path.join("lock")) else {
-        eprintln!("skipped: pidfd_getfd is not allowed here");
+        plurix_skip::skip("pidfd_getfd", "the system call is not allowed");
         return;
     };
     drop(first);
@@ -231,7 +231,7 @@ impl Drop for Tmpfs {
 #[test]
 fn a_full_file_system_refuses_and_goes_on_when_there_is_room() {
     let Some(tmpfs) = Tmpfs::new(32 << 10) else {
-        eprintln!("skipped: only root can mount a tiny tmpfs to fill up");
+        plurix_skip::skip("root", "cannot mount a tmpfs");
         return;
     };
     let path = tmpfs.0.path().join("s");
@@ -268,7 +268,7 @@ fn a_full_file_system_refuses_and_goes_on_when_there_is_room() {
 #[test]
 fn a_file_system_without_room_for_the_first_segment_is_named() {
     let Some(tmpfs) = Tmpfs::new(8 << 10) else {
-        eprintln!("skipped: only root can mount a tiny tmpfs to fill up");
+        plurix_skip::skip("root", "cannot mount a tmpfs");
         return;
     };
     let error = lead(RealDisk::new(tmpfs.0.path()), options(Memory, 1)).err();

@@ -174,13 +174,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn check(root: &Path, options: &Options) -> Result<()> {
-    if Command::new("m4")
-        .arg("--version")
-        .stdout(Stdio::null())
-        .status()
-        .is_err()
-    {
-        println!("SKIPPED: m4 is not installed, so no C program was run");
+    if !plurix_skip::require_program("m4", &["--version"]) {
         return Ok(());
     }
     let target = install_c::target(root);
@@ -286,9 +280,7 @@ impl Bench {
 
     /// Compiles a program that calls the functions of `plurix.h`, if there is a compiler.
     fn build_own(&self, compiler: &str, file: &str) -> Result<Option<PathBuf>> {
-        let found = Command::new(compiler).arg("--version").output();
-        if found.is_err() {
-            println!("SKIPPED: there is no {compiler}, so {file} was not run");
+        if !plurix_skip::require_program(compiler, &["--version"]) {
             return Ok(None);
         }
         let program = self.place.join(file).with_extension("own");

@@ -11,7 +11,7 @@ use crate::repository::{Repository, line_starting_with};
 use crate::violation::Violation;
 
 /// Each crate, by directory, with the crates it may depend on.
-const LAW: [(&str, &[&str]); 21] = [
+const LAW: [(&str, &[&str]); 22] = [
     ("crates/wire", &[]),
     ("crates/protocol", &["wire"]),
     // The protocol for what it asks of a station's pages.
@@ -51,7 +51,8 @@ const LAW: [(&str, &[&str]); 21] = [
         "crates/sim",
         &["wire", "protocol", "memory", "store", "server", "plurix"],
     ),
-    ("crates/chaos", &["wire", "store", "plurix", "sim"]),
+    ("crates/chaos", &["wire", "store", "plurix", "sim", "skip"]),
+    ("crates/skip", &[]),
     (
         "crates/lab",
         &[
@@ -64,12 +65,12 @@ const LAW: [(&str, &[&str]); 21] = [
             "wire", "protocol", "memory", "store", "server", "plurix", "apps",
         ],
     ),
-    ("xtask", &[]),
+    ("xtask", &["skip"]),
 ];
 
 /// What any crate may use in its tests beyond the law: other worlds to run in, and the words of a peer that
 /// means harm.
-const FOR_TESTS: [&str; 4] = ["sim", "chaos", "net", "wire"];
+const FOR_TESTS: [&str; 5] = ["sim", "chaos", "net", "wire", "skip"];
 
 /// The foreign crates that may be linked into a pure crate: they compute and allocate and do
 /// nothing else (`embedded-io` is traits alone). Procedural macros run in the compiler and need no

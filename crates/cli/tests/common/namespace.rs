@@ -15,16 +15,12 @@ impl Namespace {
     /// A new namespace, or `None` if the test must be skipped.
     pub(crate) fn new(kind: Kind) -> Option<Self> {
         let made = plurix_chaos::namespace::Namespace::new(kind);
-        made.map(Self)
-            .map_err(|why| eprintln!("SKIPPED: {why}"))
-            .ok()
+        plurix_skip::or_skip("namespaces", made).map(Self)
     }
 
     /// The network of another machine, joined to this one by a link, or `None` if the test must be skipped.
     pub(crate) fn joined(&self, number: usize) -> Option<Self> {
-        let joined = self.0.joined(number).map(Self);
-        let joined = joined.map_err(|why| eprintln!("SKIPPED: no links between networks: {why}"));
-        joined.ok()
+        plurix_skip::or_skip("veth", self.0.joined(number)).map(Self)
     }
 
     /// A program with `arguments`, separated by spaces, inside.

@@ -15,7 +15,7 @@ fn play(scene: &str) -> Output {
     let mut command = Command::new(program);
     command.args([
         "--exact",
-        "view::tests::deaths::scene",
+        "view::tests::deaths::not_a_test_scene",
         "--ignored",
         "--nocapture",
     ]);
@@ -33,7 +33,7 @@ fn said(output: &Output) -> String {
 
 #[test]
 #[ignore = "the tests below run it, in a process of its own"]
-fn scene() {
+fn not_a_test_scene() {
     match std::env::var(SCENE).as_deref() {
         Ok("foreign segment") => with_view(|| read_byte(16)),
         Ok("foreign bus") => with_view(read_behind_a_file),

@@ -36,15 +36,8 @@ fn native_views(bytes: u64) -> Vec<View> {
         let view = View::reserve(bytes, Some(mechanism));
         let refused = |error: &Error| {
             let why = std::error::Error::source(error).map(ToString::to_string);
-            // Past the capture of the test harness, which shows the output of failed tests alone.
-            let _ = io::Write::write_all(
-                &mut io::stderr(),
-                format!(
-                    "SKIPPED: no view by {mechanism}: {}\n",
-                    why.unwrap_or_default()
-                )
-                .as_bytes(),
-            );
+            let why = why.unwrap_or_default();
+            plurix_skip::skip("page-faults", format!("no view by {mechanism}: {why}"));
         };
         view.inspect_err(refused).ok()
     });
