@@ -68,13 +68,21 @@ impl Namespace {
         })
     }
 
+    /// Creates another network namespace and a veth pair from `device` in this namespace to
+    /// `uplink` in the new one. Both ends are down and have no address.
+    pub fn linked(&self, device: &str) -> Result<Self, String> {
+        let other = self.sibling()?;
+        let pid = other.pid();
+        let add = format!("link add {device} type veth peer name uplink netns {pid}");
+        self.run("ip", &add)?;
+        Ok(other)
+    }
+
     /// The network of machine `number`, joined to this one by a link: from 10.77.N.1 here, at the device toN,
     /// to 10.77.N.2 there, at the device uplink.
     pub fn joined(&self, number: usize) -> Result<Self, String> {
-        let other = self.sibling()?;
-        let (here, pid) = (format!("to{number}"), other.pid());
-        let add = format!("link add {here} type veth peer name uplink netns {pid}");
-        self.run("ip", &add)?;
+        let here = format!("to{number}");
+        let other = self.linked(&here)?;
         for (host, link, last) in [(self, here.as_str(), 1), (&other, "uplink", 2)] {
             let address = format!("addr add 10.77.{number}.{last}/24 dev {link}");
             host.run("ip", &address)?;
@@ -99,7 +107,8 @@ impl Namespace {
     }
 
     /// The process number of the holder, by which other programs name the namespace.
-    fn pid(&self) -> u32 {
+    #[must_use]
+    pub fn pid(&self) -> u32 {
         self.holder.id()
     }
 

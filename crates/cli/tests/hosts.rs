@@ -1,12 +1,9 @@
 //! Several machines: a page server and two stations in networks of their own, joined by links that
 //! can be cut.
 //!
-//! ```text
-//!  network A: page server          network B: station 1     network C: station 2
-//!    10.77.1.1 ───────────────────── 10.77.1.2
-//!    10.77.2.1 ──────────────────────────────────────────── 10.77.2.2
-//! ```
-use std::path::{Path, PathBuf};
+//! The page server runs on host 0, and station N on host N.
+use std::path::PathBuf;
+use std::process::Output;
 
 use plurix::team::Consistency;
 use plurix_apps::AppCommand;
@@ -16,13 +13,13 @@ use plurix_apps::sor::SorOptions;
 use plurix_apps::team::{OnTeam, Places, TeamArguments};
 use rustix::process::Signal;
 use serde_json::Value;
-use tempfile::TempDir;
 
-use crate::common::namespace::{Kind, Namespace};
+use crate::common::network::Network;
 use crate::common::program::Program;
 use crate::common::{self, Member, errors, file, issue, json, json_of, wait_for, wait_until};
 
 const PORT: u16 = 7700;
+const SERVER_IP: &str = "10.78.0.1";
 
 /// What the machines know each other by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,56 +30,53 @@ enum Known {
 
 /// Machines that share nothing but a secret or an authority, and the links between them.
 struct Hosts {
-    dir: TempDir,
+    network: Network,
     known: Known,
     secret: PathBuf,
-    server: Namespace,
-    stations: [Namespace; 2],
 }
 
 impl Hosts {
     fn new(known: Known) -> Option<Self> {
-        let server = Namespace::new(Kind::Network)?;
-        let stations = [server.joined(1)?, server.joined(2)?];
-        server.does("ip", "link set lo up");
-        let dir = tempfile::tempdir().unwrap();
+        let network = Network::new(3)?;
         let secret = match known {
-            Known::BySecret => file(dir.path(), "secret", b"a secret of sixteen bytes or more\n"),
-            Known::ByKeys => issue_keys(dir.path()),
+            Known::BySecret => file(
+                network.dir(),
+                "secret",
+                b"a secret of sixteen bytes or more\n",
+            ),
+            Known::ByKeys => network.dir().join("authority/secret"),
         };
         Some(Self {
-            dir,
+            network,
             known,
             secret,
-            server,
-            stations,
         })
     }
 
     /// What a machine shows to others.
-    fn shown_by(&self, machine: &str) -> String {
+    fn shown_by(&self, host: usize) -> String {
         match self.known {
             Known::BySecret => {
                 let secret = self.secret.display();
                 format!("--insecure-plain --secret-file {secret}")
             }
-            Known::ByKeys => format!("--keys {}/authority/{machine}", self.dir.path().display()),
+            Known::ByKeys => format!("--keys {}", self.network.host(host).keys.display()),
         }
     }
 
     fn start_server(&self) -> Member {
-        let (dir, shown) = (self.dir.path().display(), self.shown_by("server"));
+        let (dir, shown) = (self.network.dir().display(), self.shown_by(0));
         let address = self.address();
-        let command = self.server.plurix(&format!(
+        let command = self.network.host(0).plurix(&format!(
             "page-server --dir {dir}/heap --listen 0.0.0.0:{PORT} --listen {address} {shown}"
         ));
         Member::ready_of(command).0
     }
 
     fn start_station(&self, number: usize) -> Member {
-        let shown = self.shown_by(&format!("node-{number}"));
-        let station = self.stations[number - 1].plurix(&format!(
-            "station --join 10.77.{number}.1:{PORT} --station {number} {shown}"
+        let shown = self.shown_by(number);
+        let station = self.network.host(number).plurix(&format!(
+            "station --join {SERVER_IP}:{PORT} --station {number} {shown}"
         ));
         Member::ready_of(station).0
     }
@@ -99,27 +93,13 @@ impl Hosts {
 
     /// Where the test itself reaches the page server: all networks share the files.
     fn address(&self) -> String {
-        format!("unix:{}/socket", self.dir.path().display())
+        format!("unix:{}/socket", self.network.dir().display())
     }
 
-    fn link(&self, number: u64, state: &str) {
-        self.server
-            .does("ip", &format!("link set to{number} {state}"));
+    /// Runs `plurix` on the first station's host.
+    fn output(&self, arguments: &str) -> Output {
+        self.network.host(1).plurix(arguments).output().unwrap()
     }
-}
-
-/// Makes an authority and the keys of all machines; returns where the secret is.
-fn issue_keys(dir: &Path) -> PathBuf {
-    let authority = dir.join("authority");
-    json(&format!("keys init {} --json", authority.display()));
-    for (name, hosts) in [
-        ("server", "--host 10.77.1.1 --host 10.77.2.1"),
-        ("node-1", "--host 10.77.1.2"),
-        ("node-2", "--host 10.77.2.2"),
-    ] {
-        issue(&authority, name, hosts);
-    }
-    authority.join("secret")
 }
 
 #[test]
@@ -150,12 +130,12 @@ fn work_ends_right(known: Known) {
 
     // A link is cut until its station is given up; the other one goes on meanwhile.
     let before = hosts.incarnation(2).unwrap();
-    hosts.link(2, "down");
+    hosts.network.detach(2);
     wait_until("the end of the silent station", || {
         hosts.incarnation(2).is_none()
     });
     bank.goes_on(100);
-    hosts.link(2, "up");
+    hosts.network.attach(2);
     let back = wait_for("the station behind the link", || hosts.incarnation(2));
     assert!(back > before);
 
@@ -178,9 +158,9 @@ fn a_team_meets_although_one_of_it_is_on_the_page_servers_machine() {
         return;
     };
     let _server = hosts.start_server();
-    let shown = hosts.shown_by("server");
+    let shown = hosts.shown_by(0);
     let here = format!("station --join 127.0.0.1:{PORT} {shown}");
-    let _here = Member::ready_of(hosts.server.plurix(&here));
+    let _here = Member::ready_of(hosts.network.host(0).plurix(&here));
     let _there = hosts.start_station(2);
     let on = |model| TeamArguments {
         model,
@@ -220,15 +200,15 @@ fn without_the_secret_no_machine_gets_in() {
     };
     let _server = hosts.start_server();
     let wrong = file(
-        hosts.dir.path(),
+        hosts.network.dir(),
         "wrong",
         b"another secret of such a length\n",
     );
     for secret in [String::new(), format!("--secret-file {}", wrong.display())] {
         for command in ["station", "status", "shutdown"] {
-            let line = format!("{command} --insecure-plain --join 10.77.1.1:{PORT} {secret}");
-            let refused = hosts.stations[0].output(&line);
-            common::assert_fails(&refused, 1, &["10.77.1.1", "secret"]);
+            let line = format!("{command} --insecure-plain --join {SERVER_IP}:{PORT} {secret}");
+            let refused = hosts.output(&line);
+            common::assert_fails(&refused, 1, &[SERVER_IP, "secret"]);
         }
     }
 }
@@ -239,9 +219,9 @@ fn with_keys_only_who_has_some_of_the_same_authority_gets_in() {
         return;
     };
     let server = hosts.start_server();
-    let elsewhere = hosts.dir.path().join("elsewhere");
+    let elsewhere = hosts.network.dir().join("elsewhere");
     json(&format!("keys init {} --json", elsewhere.display()));
-    let theirs = issue(&elsewhere, "node-1", "--host 10.77.1.2");
+    let theirs = issue(&elsewhere, "node-1", "--host 10.78.0.2");
     let secret = hosts.secret.display();
     for (shown, says) in [
         (String::new(), "--insecure-plain"),
@@ -249,16 +229,13 @@ fn with_keys_only_who_has_some_of_the_same_authority_gets_in() {
         (format!("--keys {}", theirs.display()), "authority"),
     ] {
         for command in ["station", "status", "shutdown"] {
-            let line = format!("{command} --join 10.77.1.1:{PORT} {shown}");
-            let refused = hosts.stations[0].output(&line);
-            common::assert_fails(&refused, 1, &["10.77.1.1", says]);
+            let line = format!("{command} --join {SERVER_IP}:{PORT} {shown}");
+            let refused = hosts.output(&line);
+            common::assert_fails(&refused, 1, &[SERVER_IP, says]);
         }
     }
-    let line = format!(
-        "shutdown --join 10.77.1.1:{PORT} {}",
-        hosts.shown_by("node-1")
-    );
-    let ended = hosts.stations[0].output(&line);
+    let line = format!("shutdown --join {SERVER_IP}:{PORT} {}", hosts.shown_by(1));
+    let ended = hosts.output(&line);
     assert!(ended.status.success(), "{}", errors(&ended));
     assert_eq!(server.end().0, Some(0));
 }

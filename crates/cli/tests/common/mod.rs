@@ -7,6 +7,7 @@
 pub(crate) mod http;
 pub(crate) mod ledger;
 pub(crate) mod namespace;
+pub(crate) mod network;
 pub(crate) mod program;
 
 use std::fs;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 
 pub(crate) use plurix_chaos::namespace::Kind;
+use rustix::process::Pid;
 
 use super::{PLURIX, with_arguments};
 
@@ -21,6 +22,22 @@ impl Namespace {
     /// The network of another machine, joined to this one by a link, or `None` if the test must be skipped.
     pub(crate) fn joined(&self, number: usize) -> Option<Self> {
         plurix_skip::or_skip("veth", self.0.joined(number)).map(Self)
+    }
+
+    /// A new network namespace whose `uplink` is connected to `device` in this one, or `None` if
+    /// the test must be skipped.
+    pub(crate) fn linked(&self, device: &str) -> Option<Self> {
+        plurix_skip::or_skip("veth", self.0.linked(device)).map(Self)
+    }
+
+    /// The idle process that keeps the namespace alive.
+    pub(crate) fn holder(&self) -> Pid {
+        Pid::from_raw(self.0.pid().try_into().unwrap()).unwrap()
+    }
+
+    /// Runs a program inside, and returns its error output if it fails.
+    pub(crate) fn try_run(&self, program: &str, arguments: &str) -> Result<(), String> {
+        self.0.run(program, arguments)
     }
 
     /// A program with `arguments`, separated by spaces, inside.

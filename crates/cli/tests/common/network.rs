@@ -1,0 +1,243 @@
+//! Test hosts: network namespaces on a bridge, with TLS keys and silent faults.
+//!
+//! ```text
+//!  host 0: 10.78.0.1 (uplink) ── port0 ─┐
+//!  host 1: 10.78.0.2 (uplink) ── port1 ─┼─ bridge: 10.78.0.254, in the `switch` namespace
+//!  host 2: 10.78.0.3 (uplink) ── port2 ─┘
+//! ```
+//!
+//! All namespaces are anonymous and private to the test, so tests can run concurrently with the
+//! same addresses and ports. Hosts share the file system. Dropping the network kills every process
+//! in it, including daemons.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+
+use super::namespace::{Kind, Namespace};
+use super::{LIMIT, issue, json, wait_until};
+
+const SWITCH_IP: &str = "10.78.0.254";
+
+/// A MAC address that no host has. Frames sent to it vanish without an error at the sender.
+const UNUSED_MAC: &str = "02:00:00:00:00:01";
+
+/// Hosts on one bridge. Host numbers start at 0.
+pub(crate) struct Network {
+    hosts: Vec<Host>,
+    switch: Host,
+    dir: TempDir,
+}
+
+/// A network namespace with an address on the bridge, and a certificate for that address.
+pub(crate) struct Host {
+    namespace: Namespace,
+    /// The IPv4 address, such as `10.78.0.1`.
+    pub(crate) ip: String,
+    /// The directory to pass to `--keys`.
+    pub(crate) keys: PathBuf,
+}
+
+impl Network {
+    /// Creates `count` hosts. Reports a skip and returns `None` if namespaces or bridges are not
+    /// available.
+    pub(crate) fn new(count: usize) -> Option<Self> {
+        let switch = Namespace::new(Kind::Network)?;
+        let bridge = switch.try_run("ip", "link add bridge0 up type bridge");
+        plurix_skip::or_skip("bridge", bridge)?;
+        let dir = tempfile::tempdir().unwrap();
+        let authority = dir.path().join("authority");
+        json(&format!("keys init {} --json", authority.display()));
+        let host = |namespace: Namespace, name: &str, ip: String, device: &str| {
+            namespace.does("ip", "link set lo up");
+            namespace.does("ip", &format!("addr add {ip}/24 dev {device}"));
+            namespace.does("ip", &format!("link set {device} up"));
+            let keys = issue(&authority, name, &format!("--host {ip}"));
+            Host {
+                namespace,
+                ip,
+                keys,
+            }
+        };
+        // Without a fixed address, a bridge changes its own when a port is detached.
+        switch.does("ip", "link set bridge0 address 02:00:00:00:00:fe");
+        let mut hosts = Vec::new();
+        for number in 0..count {
+            let namespace = switch.linked(&format!("port{number}"))?;
+            switch.does("ip", &format!("link set port{number} master bridge0 up"));
+            let ip = format!("10.78.0.{}", number + 1);
+            hosts.push(host(namespace, &format!("host-{number}"), ip, "uplink"));
+        }
+        let switch = host(switch, "switch", SWITCH_IP.to_owned(), "bridge0");
+        Some(Self { hosts, switch, dir })
+    }
+
+    pub(crate) fn host(&self, number: usize) -> &Host {
+        &self.hosts[number]
+    }
+
+    pub(crate) fn hosts(&self) -> &[Host] {
+        &self.hosts
+    }
+
+    /// The namespace of the bridge itself: a place for clients that reach every attached host.
+    pub(crate) fn switch(&self) -> &Host {
+        &self.switch
+    }
+
+    /// A temporary directory that all hosts see. It holds the certificate authority in `authority`.
+    pub(crate) fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    /// Crashes a host silently: no FIN or RST reaches its peers. [`attach`](Self::attach) brings
+    /// the host back, without processes.
+    pub(crate) fn crash(&self, number: usize) {
+        self.detach(number);
+        self.host(number).kill_all();
+    }
+
+    /// Disconnects a host from the bridge. Its link keeps its carrier, so the host sees no error.
+    pub(crate) fn detach(&self, number: usize) {
+        self.switch.ip(&format!("link set port{number} nomaster"));
+    }
+
+    /// Reverses [`detach`](Self::detach).
+    pub(crate) fn attach(&self, number: usize) {
+        self.switch
+            .ip(&format!("link set port{number} master bridge0"));
+    }
+
+    /// Silently drops the IP packets that `from` sends to `to`. The other direction still works.
+    pub(crate) fn block(&self, from: usize, to: usize) {
+        // A blackhole route or an output filter would give the sender an immediate error.
+        let ip = &self.host(to).ip;
+        self.host(from).ip(&format!(
+            "neigh replace {ip} lladdr {UNUSED_MAC} nud permanent dev uplink"
+        ));
+    }
+
+    /// Reverses [`block`](Self::block).
+    pub(crate) fn unblock(&self, from: usize, to: usize) {
+        let ip = &self.host(to).ip;
+        self.host(from).ip(&format!("neigh del {ip} dev uplink"));
+    }
+
+    /// Silently drops all packets between two hosts. Both still reach every other host.
+    pub(crate) fn partition(&self, one: usize, other: usize) {
+        self.block(one, other);
+        self.block(other, one);
+    }
+
+    /// Reverses [`partition`](Self::partition).
+    pub(crate) fn heal(&self, one: usize, other: usize) {
+        self.unblock(one, other);
+        self.unblock(other, one);
+    }
+
+    /// Limits a host's link to `megabits` per second in each direction, with a 100 ms queue.
+    /// Reports a skip and returns `None` if the kernel has no token bucket filter.
+    pub(crate) fn limit_rate(&self, number: usize, megabits: u32) -> Option<()> {
+        let port = format!("port{number}");
+        for (end, device) in [(&self.switch, port.as_str()), (self.host(number), "uplink")] {
+            let limit = format!(
+                "qdisc replace dev {device} root tbf rate {megabits}mbit burst 128k latency 100ms"
+            );
+            plurix_skip::or_skip("tbf", end.namespace.try_run("tc", &limit))?;
+        }
+        Some(())
+    }
+}
+
+impl Host {
+    /// A command that runs `program` on this host. `arguments` are separated by spaces.
+    pub(crate) fn command(&self, program: &str, arguments: &str) -> Command {
+        self.namespace.command(program, arguments)
+    }
+
+    /// A command that runs `plurix` on this host, without keys.
+    pub(crate) fn plurix(&self, arguments: &str) -> Command {
+        self.namespace.plurix(arguments)
+    }
+
+    /// A command that runs `plurix` on this host, with the host's keys in `PLURIX_KEYS`.
+    pub(crate) fn plurix_with_keys(&self, arguments: &str) -> Command {
+        let mut command = self.plurix(arguments);
+        command.env("PLURIX_KEYS", &self.keys);
+        command
+    }
+
+    /// The path of this host's network namespace, for `nsenter --net=PATH` in a script.
+    pub(crate) fn namespace_path(&self) -> PathBuf {
+        namespace_of(self.namespace.holder())
+    }
+
+    /// The processes on this host, however they were started. Zombies are not included.
+    pub(crate) fn processes(&self) -> Vec<Pid> {
+        let inode = |pid| fs::metadata(namespace_of(pid)).map(|file| file.ino()).ok();
+        let holder = self.namespace.holder();
+        let Some(own) = inode(holder) else {
+            return Vec::new();
+        };
+        let all = fs::read_dir("/proc")
+            .unwrap()
+            .filter_map(|entry| Pid::from_raw(entry.ok()?.file_name().to_str()?.parse().ok()?));
+        all.filter(|pid| *pid != holder && inode(*pid) == Some(own))
+            .collect()
+    }
+
+    /// Stops all processes with SIGSTOP. The host's kernel still answers and acknowledges packets.
+    pub(crate) fn pause(&self) {
+        // A process may fork between the listing and the signal.
+        let mut stopped = Vec::new();
+        wait_until("the pause of all processes", || {
+            let before = std::mem::replace(&mut stopped, self.signal_all(Signal::STOP));
+            before == stopped
+        });
+    }
+
+    /// Reverses [`pause`](Self::pause).
+    pub(crate) fn resume(&self) {
+        self.signal_all(Signal::CONT);
+    }
+
+    /// Kills all processes and waits for them to exit. Unless the host is detached, its kernel
+    /// closes their connections.
+    pub(crate) fn kill_all(&self) {
+        // Stopped first, so that no process reacts to the death of another.
+        self.signal_all(Signal::STOP);
+        let start = Instant::now();
+        // This runs in `drop`, so it gives up without a panic.
+        while !self.signal_all(Signal::KILL).is_empty() && start.elapsed() < LIMIT {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+
+    fn signal_all(&self, signal: Signal) -> Vec<Pid> {
+        let processes = self.processes();
+        for pid in &processes {
+            // The process may have exited since it was listed.
+            let _ = kill_process(*pid, signal);
+        }
+        processes
+    }
+
+    fn ip(&self, arguments: &str) {
+        self.namespace.does("ip", arguments);
+    }
+}
+
+impl Drop for Host {
+    fn drop(&mut self) {
+        self.kill_all();
+    }
+}
+
+fn namespace_of(pid: Pid) -> PathBuf {
+    format!("/proc/{}/ns/net", pid.as_raw_nonzero()).into()
+}
