@@ -220,11 +220,14 @@ impl Leader {
         life: Life,
         request: LineRequest,
     ) {
-        let is_member = self.members.of_incarnation(life.incarnation).is_some();
-        if life.generation != self.generation || !is_member {
+        let member = self.members.of_incarnation(life.incarnation);
+        let Some(slot) = member.filter(|_| life.generation == self.generation) else {
             return self.answer(connection, LineAnswer::Lost(LineRefusal::NotAMember));
-        }
+        };
+        // A checkpoint upload can saturate the link and delay the session's heartbeats.
+        self.members.heard(slot, now);
         let handed = match request {
+            LineRequest::Ping => return self.answer(connection, LineAnswer::Pong),
             LineRequest::Ask(team) => {
                 return self.begin_formation(connection, team);
             }

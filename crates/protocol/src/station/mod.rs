@@ -186,6 +186,8 @@ pub struct Station {
     told: Aside<Time>,
     /// Something is to be said this often in this session.
     heartbeat: Aside<Span>,
+    /// The cluster's failure timeout, once the leader has announced it.
+    failure_timeout: Aside<Span>,
 }
 
 /// What the leader told of the current incarnation.
@@ -226,6 +228,7 @@ impl Station {
         Self {
             number: settings.station,
             heartbeat: Aside(settings.heartbeat),
+            failure_timeout: Aside(settings.silence_max),
             settings: Aside(settings),
             state: State::Waiting,
             session: None,

@@ -12,6 +12,7 @@ use plurix_wire::{Generation, Incarnation, PAGE_BYTES, PageNumber, StreamSequenc
 use super::cache::Cache;
 use super::{Outcome, Session, State, Station, Transaction};
 use crate::page_set::PageSet;
+use crate::team::liveness::ClusterView;
 use crate::{Span, Time};
 
 /// A station speaks so often in the silence that the leader bears: one word may be late, and lost
@@ -140,6 +141,32 @@ impl Station {
         self.request(Request::Numbers(Box::new(numbers)));
     }
 
+    /// Restarts the leader's timeout. Call it when a part of a message arrives, or after this
+    /// process was suspended.
+    pub fn reset_silence(&mut self, now: Time) {
+        *self.heard = now;
+    }
+
+    /// The cluster's failure timeout, as announced by the leader.
+    #[must_use]
+    pub fn failure_timeout(&self) -> Span {
+        *self.failure_timeout
+    }
+
+    /// The cluster as this session sees it at `now`, for the failure detection of teams.
+    #[must_use]
+    pub fn cluster_view(&self, now: Time) -> ClusterView {
+        let session = self.session.as_ref();
+        let session = session.filter(|_| !matches!(self.state, State::Ended(_)));
+        let is_recent = self.silence(now).0 < self.failure_timeout().0 / 2;
+        ClusterView {
+            incarnation: session.map(|session| session.incarnation),
+            members: self.cache.newest_members(),
+            term: session.map(|session| session.term).unwrap_or_default(),
+            has_leader: matches!(self.state, State::Active) && is_recent,
+        }
+    }
+
     /// How long the leader has been silent.
     #[must_use]
     pub fn silence(&self, now: Time) -> Span {
@@ -189,6 +216,7 @@ impl Station {
             return Err(StreamError::Violation("welcome for another life"));
         }
         let borne = Span::from_millis(welcome.silence_ms_max.into());
+        *self.failure_timeout = borne;
         let often = Span(borne.0 / WORDS_IN_SILENCE).max(HEARTBEAT_MIN);
         *self.heartbeat = self.settings.heartbeat.min(often);
         self.heap_bytes = Some(welcome.heap_bytes);

@@ -19,6 +19,7 @@
 //! life: whoever has a connection has it to a station of this team. Only the log outlasts a team, and the workers that stay by it.
 
 mod cuts;
+pub mod liveness;
 pub mod log;
 mod pages;
 mod parcels;
@@ -324,6 +325,8 @@ impl<V: View> Peer<V> {
                 self.left.insert(from);
                 Ok(())
             }
+            // The driver reports received bytes to the failure detector.
+            ToPeer::Heartbeat => Ok(()),
             ToPeer::GiveUp => Err(Error::GivenUp(from)),
             // Who hears no datagrams sends none.
             ToPeer::Apart(Apart::Hears(_)) => Ok(()),

@@ -48,6 +48,8 @@ pub enum LineRequest {
     },
     /// The sender cannot hand over its part: nobody shall wait for it, nor who offers his later.
     Withdraw(Offer),
+    /// Checks that the connection works. Answered by [`LineAnswer::Pong`].
+    Ping,
 }
 
 /// Consecutive pages, and a digest of the bytes of each.
@@ -137,6 +139,8 @@ pub enum LineAnswer {
     /// The sender's team cannot go on: it is not that of the living, or the line that it went on from is
     /// gone.
     Lost(LineRefusal),
+    /// The answer to [`LineRequest::Ping`].
+    Pong,
 }
 
 /// A state that a team can go back to.

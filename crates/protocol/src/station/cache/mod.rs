@@ -24,7 +24,7 @@ mod memory;
 mod tests;
 mod watch;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use plurix_wire::canary::{self, Canary};
 use plurix_wire::message::{Batch, Commit, Delta, Item, Lines, Member, PageRun};
@@ -140,6 +140,20 @@ impl Cache {
 
     pub(super) fn members(&self) -> &BTreeMap<Incarnation, Member> {
         &self.members
+    }
+
+    /// The members after all queued membership changes.
+    pub(super) fn newest_members(&self) -> BTreeSet<Incarnation> {
+        let mut members: BTreeSet<_> = self.members.keys().copied().collect();
+        for entry in &self.queue {
+            match entry {
+                Entry::Joined(member) => drop(members.insert(member.incarnation)),
+                Entry::Left(incarnation) => drop(members.remove(incarnation)),
+                Entry::Members(all) => members = all.iter().map(|it| it.incarnation).collect(),
+                _ => {}
+            }
+        }
+        members
     }
 
     /// The stream goes on with these members; takes its turn behind what is queued.

@@ -290,6 +290,7 @@ impl Keeper {
             ToStation::RecoveryLine(LineAnswer::Lost(why)) => {
                 self.out.push_back(KeeperCommand::Lost(why));
             }
+            ToStation::RecoveryLine(LineAnswer::Pong) => {}
             ToStation::Checkpointed(outcome) => {
                 if let Some(part) = self.part.take_if(|part| part.is_taken.is_some()) {
                     self.end(&part, part.is_taken.filter(|_| outcome.is_ok()));

@@ -64,6 +64,8 @@ pub enum ToPeer {
     Leave,
     /// The sender gives the team up.
     GiveUp,
+    /// Shows the receiver's failure detector that the link works.
+    Heartbeat,
 }
 
 impl From<ToCoordinator> for ToPeer {

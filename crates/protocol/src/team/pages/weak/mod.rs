@@ -158,7 +158,11 @@ impl<V: View> PageProtocol for Weak<'_, V> {
                 FromCoordinator::Grant { written, .. } | FromCoordinator::Raised { written, .. },
             ) => self.pages.are_pages(written),
             ToPeer::ToCoordinator(_) | ToPeer::FromCoordinator(_) => true,
-            ToPeer::Sequential(_) | ToPeer::Apart(_) | ToPeer::Leave | ToPeer::GiveUp => true,
+            ToPeer::Sequential(_)
+            | ToPeer::Apart(_)
+            | ToPeer::Leave
+            | ToPeer::GiveUp
+            | ToPeer::Heartbeat => true,
         }
     }
 
