@@ -171,7 +171,7 @@ impl Told for ToPeer {
             Self::ToCoordinator(ToCoordinator::Add { .. })
             | Self::FromCoordinator(FromCoordinator::Added(_)) => Class::Beat,
             Self::ToCoordinator(_) | Self::FromCoordinator(_) => Class::Commit,
-            Self::Leave | Self::GiveUp => Class::Session,
+            Self::Leave | Self::GiveUp | Self::Heartbeat => Class::Session,
         }
     }
 }
