@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use plurix::team::{Consistency, LineOptions};
 use plurix::{Station, Transaction, plain};
 use plurix_programs::{
-    MODELS, Output, ProgramError, State, Stream, Submission, find, progress, submit_and,
+    MODELS, Output, ProgramError, State, Stream, Submission, WaitReporter, find, poll, submit_and,
 };
 use sha2::{Digest, Sha256};
 
@@ -126,6 +126,7 @@ pub(crate) struct Guest {
     submission: Submission,
     number: u64,
     output: Output,
+    waits: WaitReporter,
     /// What was printed, if it is to be kept.
     kept: Option<String>,
 }
@@ -142,6 +143,7 @@ impl Guest {
             submission,
             number: 0,
             output: Output::of(0),
+            waits: WaitReporter::default(),
             kept: options.keeps_output.then(String::new),
         })
     }
@@ -222,7 +224,11 @@ impl App for Guest {
 
     fn progress(&mut self, station: &mut Station) -> Result<Progress, AppError> {
         self.print(station)?;
-        let (state, lines) = progress(station, self.number)?.unwrap_or((State::Failed, 0));
+        let program = poll(station, self.number).map_err(explain)?;
+        if let Some(report) = self.waits.report(self.number, program.waiting.as_deref()) {
+            let _ = writeln!(io::stderr().lock(), "{report}");
+        }
+        let (state, lines) = (program.state, program.lines);
         let done = lines + u64::from(state != State::Running);
         Ok(Progress {
             done,

@@ -5,6 +5,7 @@
 //! | `main` returns, or a worker calls `exit` | the rest of the output and the exit code go into the heap, and all processes end |
 //! | a worker crashes, or asks for what cannot be | the same, with the reason |
 //! | another process of the program is lost | this one ends, and is started again: [`LOST`] |
+//! | the process meets any other error | it reports the error, and is restarted a few times: [`RETRY`] |
 //! | the program has created more workers than it has seats | it begins anew with as many |
 
 #![allow(unsafe_code)]
@@ -12,9 +13,10 @@
 use std::ffi::{c_int, c_void};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use plurix::error::SessionRefusal;
 use plurix::team::TeamError;
 use plurix::{ErrorKind, Station};
-use plurix_programs::{Ending, LOST, Output, SEATS_MAX};
+use plurix_programs::{Ending, LOST, Output, RETRY, SEATS_MAX};
 
 use crate::life::{self, with_worker};
 use crate::memory::{self, Control, Seat, at, control};
@@ -54,19 +56,46 @@ pub(crate) fn give_up(why: &str) -> ! {
 
 /// Something that was done with others has failed.
 pub(crate) fn end_for(error: &plurix::Error) -> ! {
-    match error.kind() {
-        ErrorKind::Team(why) => hear_failure(why),
-        _ => console::tell_host(&format!("{error}\n")),
+    if let ErrorKind::Team(why) = error.kind() {
+        hear_failure(why);
     }
-    begin_again()
+    begin_again(report(error))
+}
+
+/// Sends an error to the station, and returns the exit code that asks for the right restart.
+pub(crate) fn report(error: &plurix::Error) -> i32 {
+    console::tell_host(&format!("{error}\n"));
+    match error.kind() {
+        ErrorKind::Team(why) => restart_code(why),
+        ErrorKind::OutcomeUnknown
+        | ErrorKind::NotRun
+        | ErrorKind::RolledBack { .. }
+        | ErrorKind::Refused(SessionRefusal::UnknownIncarnation) => LOST,
+        _ => RETRY,
+    }
+}
+
+/// Errors of this process are retried after a back-off. All others follow from a peer's failure.
+fn restart_code(why: &TeamError) -> i32 {
+    match why {
+        TeamError::Reservation(_)
+        | TeamError::Memory(_)
+        | TeamError::Listen(_)
+        | TeamError::OutOfReach(_)
+        | TeamError::LongAddress(_)
+        | TeamError::Absent(_)
+        | TeamError::BadLine(_)
+        | TeamError::LineForgotten(_) => RETRY,
+        _ => LOST,
+    }
 }
 
 /// Ends this process, which is started again. What the program has done in transactions stays done.
-fn begin_again() -> ! {
+fn begin_again(code: i32) -> ! {
     if stations::leave_all() {
         start::leave();
     }
-    leave(LOST)
+    leave(code)
 }
 
 /// The team cannot go on: whoever notices it ends the process, before the program runs on with whatever is in memory.
@@ -82,7 +111,8 @@ pub(crate) fn hear_failure(why: &TeamError) {
             "worker {index} has used the address {address:#x}, where the program has no memory; a pointer is wrong"
         ));
     }
-    begin_again()
+    console::tell_host(&format!("{why}\n"));
+    begin_again(restart_code(why))
 }
 
 /// Ends the program: with this exit code, or because of a failure.
@@ -95,10 +125,7 @@ pub(crate) fn finish(exit_code: i32, failure: Option<&str>) -> ! {
     let ended = write_down(exit_code, failure);
     match ended {
         Ok(is_written) => leave(if is_written { 0 } else { LOST }),
-        Err(error) => {
-            console::tell_host(&format!("{error}\n"));
-            leave(LOST)
-        }
+        Err(error) => leave(report(&error)),
     }
 }
 
@@ -165,10 +192,7 @@ pub(crate) fn begin_anew(lacking: usize) -> ! {
         leave_cluster(station);
         Ok(())
     });
-    if let Err(error) = grown {
-        console::tell_host(&format!("{error}\n"));
-    }
-    leave(LOST)
+    leave(grown.map_or_else(|error| report(&error), |()| LOST))
 }
 
 #[unsafe(no_mangle)]

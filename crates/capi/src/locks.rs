@@ -152,8 +152,16 @@ extern "C" fn plurix_unlock(lock: *mut c_void) {
 pub(crate) fn save(seat: *mut Seat) {
     // SAFETY: nothing else looks at it meanwhile.
     let held = unsafe { HELD.with(|held| held.clone()) };
-    let count = held.len().min(HELD_MAX);
-    for (index, lock) in held.into_iter().take(count).enumerate() {
+    let count = held.len();
+    if count > HELD_MAX {
+        let text = format!(
+            "worker {} holds {count} locks at a barrier, but a checkpoint can record only \
+             {HELD_MAX}; release some of them before the barrier",
+            life::index()
+        );
+        crate::ending::finish(1, Some(&text));
+    }
+    for (index, lock) in held.into_iter().enumerate() {
         // SAFETY: the seat is the worker's own.
         unsafe { memory::set(at!(seat, Seat, held[index]), lock.0) };
     }

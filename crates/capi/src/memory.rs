@@ -35,8 +35,10 @@ pub(crate) struct Control {
     pub(crate) had_line: u64,
 }
 
-/// Most locks that a worker can have at a barrier.
-pub(crate) const HELD_MAX: usize = 64;
+/// Maximum number of locks that a worker can hold at a barrier.
+pub(crate) const HELD_MAX: usize = 4096;
+/// A [`Seat`] must fit before the worker's stack image.
+const _: () = assert!(size_of::<Seat>() <= plurix_programs::UNIT_BYTES);
 
 /// What one worker has to know, and what it needs to go on in another process.
 #[repr(C)]
@@ -56,8 +58,8 @@ pub(crate) struct Seat {
     /// and those of `drand48`.
     pub(crate) random48: [u16; 4],
     /// The locks that it has, as `locks` writes them, and how many there are.
-    pub(crate) held: [u64; HELD_MAX],
     pub(crate) held_count: u64,
+    pub(crate) held: [u64; HELD_MAX],
     /// What it has to give out.
     pub(crate) lists: [Lists; ARENAS],
 }

@@ -3,7 +3,7 @@
 
 #![allow(unsafe_code)]
 
-use std::env::var;
+use std::env::{var, var_os};
 use std::ffi::{CString, c_char, c_int};
 use std::path::Path;
 use std::sync::OnceLock;
@@ -13,7 +13,7 @@ use plurix::error::SessionRefusal;
 use plurix::net::{Address, Credentials, Secret};
 use plurix::team::{Addresses, LineOptions, TeamOptions};
 use plurix::{CheckpointStrategy, Departure, ErrorKind, Options, Result, Station};
-use plurix_programs::{GLOBALS, MEMORY, ProgramError, State, environment, find};
+use plurix_programs::{GLOBALS, MEMORY, ProgramError, environment, find, register};
 use rustix::process::{Signal, getppid, set_parent_process_death_signal};
 use rustix::thread::set_name;
 
@@ -28,6 +28,9 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const TEAM_PATIENCE: Duration = Duration::from_secs(600);
 /// Between two attempts to join.
 const PAUSE: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// The station is told why the process cannot join after this time.
+const REPORT_AFTER: Duration = Duration::from_secs(1);
 
 /// What this process was told.
 #[derive(Debug, Clone)]
@@ -60,11 +63,11 @@ extern "C" fn __wrap_main(count: c_int, texts: *const *const c_char) -> c_int {
         return 2;
     };
     let arguments = Arguments { count, texts };
-    let ended = run(place, arguments);
-    if let Err(error) = ended {
-        console::tell_host(&format!("{error}\n"));
+    match run(place, arguments) {
+        Ok(()) => ending::leave(plurix_programs::LOST),
+        Err(ProgramError::Heap(error)) => ending::leave(ending::report(&error)),
+        Err(error) => ending::give_up(&error.to_string()),
     }
-    ending::leave(plurix_programs::LOST)
 }
 
 /// The C library has `errno`, tables of characters and other things at addresses that compilers keep on the stack. They are the
@@ -79,8 +82,9 @@ fn begin_at_known_addresses(texts: *const *const c_char) {
     let before = now();
     if is_known(before) {
         // The kernel calls the process as what was executed.
-        let name = std::env::args().next().unwrap_or_default();
+        let name = std::env::args_os().next().unwrap_or_default();
         let name = name
+            .to_string_lossy()
             .rsplit('/')
             .next()
             .and_then(|name| CString::new(name).ok());
@@ -98,21 +102,26 @@ fn begin_at_known_addresses(texts: *const *const c_char) {
 }
 
 fn read_place() -> Option<&'static Place> {
-    let mut credentials = match var(environment::KEYS) {
-        Ok(keys) => Credentials::from_dir(Path::new(&keys)).ok()?,
-        Err(_) => Credentials::default(),
+    let join = var(environment::JOIN).ok()?;
+    let mut credentials = match var_os(environment::KEYS) {
+        Some(keys) => or_give_up(Credentials::from_dir(Path::new(&keys))),
+        None => Credentials::default(),
     };
-    if let Ok(secret) = var(environment::SECRET) {
-        credentials.secret = Secret::from_file(Path::new(&secret)).ok();
+    if let Some(secret) = var_os(environment::SECRET) {
+        credentials.secret = Some(or_give_up(Secret::from_file(Path::new(&secret))));
     }
     credentials.insecure_plain = var(environment::PLAIN).is_ok();
     let place = Place {
-        address: var(environment::JOIN).ok()?.parse().ok()?,
+        address: or_give_up(join.parse()),
         credentials,
         program: var(environment::PROGRAM).ok()?.parse().ok()?,
         seat: var(environment::SEAT).ok()?.parse().ok()?,
     };
     Some(PLACE.get_or_init(|| place))
+}
+
+fn or_give_up<T>(result: std::result::Result<T, impl std::fmt::Display>) -> T {
+    result.unwrap_or_else(|error| ending::give_up(&error.to_string()))
 }
 
 fn run(place: &Place, arguments: Arguments) -> std::result::Result<(), ProgramError> {
@@ -127,10 +136,10 @@ fn run(place: &Place, arguments: Arguments) -> std::result::Result<(), ProgramEr
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
     let mut station = join(place, STATIONS)?;
     DEPARTURE.get_or_init(|| station.departure());
-    let program = find(&mut station, place.program)?;
-    if program.state != State::Running {
+    if !register(&mut station, place.program, place.seat as usize)? {
         ending::leave(0);
     }
+    let program = find(&mut station, place.program)?;
     let heap = program.ensure_memory(&mut station)?;
     let layout = program.layout;
     FIRST_PAGE.get_or_init(|| heap.offset() / 4096);
@@ -194,11 +203,18 @@ fn join(place: &Place, first: u32) -> Result<Station> {
     options.station = Some(first + (place.program as u32 % (1 << 23)) * 64 + place.seat);
     options.credentials = place.credentials.clone();
     options.patience = PATIENCE;
-    let begun = Instant::now();
+    let (begun, mut reported) = (Instant::now(), String::new());
     loop {
         let joined = Station::join(&place.address, options.clone());
         match &joined {
-            Err(error) if begun.elapsed() < PATIENCE && passes(error) => std::thread::sleep(PAUSE),
+            Err(error) if begun.elapsed() < PATIENCE && passes(error) => {
+                let reason = format!("{error}\n");
+                if begun.elapsed() >= REPORT_AFTER && reason != reported {
+                    console::tell_host(&reason);
+                    reported = reason;
+                }
+                std::thread::sleep((begun.elapsed() / 16).clamp(PAUSE, PAUSE_MAX));
+            }
             _ => return joined,
         }
     }

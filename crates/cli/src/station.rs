@@ -156,10 +156,14 @@ fn live(
             protection: options.contact.protection.environment(),
         })
     });
-    station.serve(|station| {
-        if let Some(host) = &mut host {
-            host.look(station)?;
+    let Some(host) = &mut host else {
+        return station.serve(|_| Ok(ending.is_asked()));
+    };
+    while !ending.is_asked() {
+        host.look(&mut station)?;
+        if !station.run_activity()? {
+            station.wait_for_news(host.period())?;
         }
-        Ok(ending.is_asked())
-    })
+    }
+    Ok(())
 }

@@ -1,9 +1,11 @@
 //! Where a page server listens: a Unix socket on this machine, or a TCP address; and where one of several does.
 
+use std::ffi::OsString;
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
@@ -15,6 +17,8 @@ pub(crate) const SOCKET_PATH_MAX: usize = 107;
 pub enum Address {
     /// A Unix stream socket at this path. If that begins with `@`, the rest is the name of a socket without
     /// a file, which leads to processes of the same user on the same machine and in the same network.
+    ///
+    /// In text, `%`, `,` and bytes that are not UTF-8 are percent-encoded.
     Unix(PathBuf),
     /// A TCP address, `host:port`.
     Tcp(String),
@@ -40,6 +44,18 @@ impl Address {
         let mut hasher = DefaultHasher::new();
         std::path::absolute(&path).unwrap_or(path).hash(&mut hasher);
         Self::Unix(format!("@plurix-{:016x}", hasher.finish()).into())
+    }
+
+    /// The same address, independent of the working directory.
+    #[must_use]
+    pub fn absolute(self) -> Self {
+        match self {
+            Self::Unix(path) if crate::unix::name(&path).is_none() => {
+                Self::Unix(std::path::absolute(&path).unwrap_or(path))
+            }
+            Self::Any(addresses) => Self::Any(addresses.into_iter().map(Self::absolute).collect()),
+            other => other,
+        }
     }
 
     /// The address of this machine in the network by which `self` is reached.
@@ -136,11 +152,11 @@ impl FromStr for Address {
                     text: text.to_owned(),
                 })
             } else {
-                Ok(Self::Unix(path.into()))
+                Ok(Self::Unix(decode(path)))
             };
         }
         if text.starts_with(['/', '.']) {
-            return Ok(Self::Unix(text.into()));
+            return Ok(Self::Unix(decode(text)));
         }
         let error = || AddressError {
             text: text.to_owned(),
@@ -156,10 +172,37 @@ impl FromStr for Address {
     }
 }
 
+/// Reverses the encoding of a socket's path. Any other `%` is taken literally.
+fn decode(text: &str) -> PathBuf {
+    let mut parts = text.split('%');
+    let mut path = Vec::from(parts.next().unwrap_or_default());
+    for part in parts {
+        let byte = part
+            .get(..2)
+            .and_then(|hex| u8::from_str_radix(hex, 16).ok());
+        let (byte, rest) = match byte {
+            Some(byte @ (b'%' | b',' | 0x80..)) => (byte, &part[2..]),
+            _ => (b'%', part),
+        };
+        path.push(byte);
+        path.extend_from_slice(rest.as_bytes());
+    }
+    OsString::from_vec(path).into()
+}
+
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unix(path) => write!(f, "unix:{}", path.display()),
+            Self::Unix(path) => {
+                f.write_str("unix:")?;
+                for chunk in path.as_os_str().as_bytes().utf8_chunks() {
+                    f.write_str(&chunk.valid().replace('%', "%25").replace(',', "%2C"))?;
+                    for byte in chunk.invalid() {
+                        write!(f, "%{byte:02X}")?;
+                    }
+                }
+                Ok(())
+            }
             Self::Tcp(text) => f.write_str(text),
             Self::Any(addresses) => {
                 for (index, address) in addresses.iter().enumerate() {
@@ -189,6 +232,23 @@ mod tests {
             assert_eq!(text.parse::<Address>().unwrap().to_string(), text);
         }
         assert_eq!("/run/p".parse(), Ok(Address::Unix("/run/p".into())));
+    }
+
+    #[test]
+    fn any_socket_path_survives_conversion_to_text() {
+        for path in [
+            &b"caf\xe9/s"[..],
+            b"a,./b",
+            b"a,b:1",
+            b"5%2C%",
+            "é".as_bytes(),
+        ] {
+            let one = Address::Unix(OsString::from_vec(path.to_vec()).into());
+            for address in [Address::Any(vec![one.clone(), one.clone()]), one] {
+                assert_eq!(address.to_string().parse(), Ok(address));
+            }
+        }
+        assert_eq!("unix:a%20%".parse(), Ok(Address::Unix("a%20%".into())));
     }
 
     #[test]

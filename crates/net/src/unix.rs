@@ -6,8 +6,10 @@
 //! one that is dead. As there are no permissions on such a name, both sides look whose process the other is.
 
 use std::ffi::OsStr;
+use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsRawFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileTypeExt;
@@ -15,6 +17,8 @@ use std::os::unix::net::{self, UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
 use plurix_memory::peer_user;
+
+use crate::address::SOCKET_PATH_MAX;
 
 /// Whoever is unknown in a container has this number there.
 const UNKNOWN_USER: u32 = 65534;
@@ -37,7 +41,8 @@ pub(crate) fn connect_beside(address: SocketAddr) -> Option<UnixStream> {
 }
 
 pub(crate) fn connect(path: &Path) -> io::Result<UnixStream> {
-    let stream = UnixStream::connect_addr(&address(path)?)?;
+    let (address, _directory) = address(path)?;
+    let stream = UnixStream::connect_addr(&address)?;
     if !is_trusted(path, &stream) {
         let why = "it belongs to a process of another user";
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
@@ -47,7 +52,7 @@ pub(crate) fn connect(path: &Path) -> io::Result<UnixStream> {
 
 /// Listens; a file left behind by a process that died is taken over.
 pub(crate) fn bind(path: &Path) -> io::Result<UnixListener> {
-    let address = address(path)?;
+    let (address, _directory) = address(path)?;
     match UnixListener::bind_addr(&address) {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse && is_socket_file(path) => {
             match UnixStream::connect_addr(&address) {
@@ -84,10 +89,20 @@ pub(crate) fn name(path: &Path) -> Option<&OsStr> {
     name.map(OsStr::from_bytes)
 }
 
-fn address(path: &Path) -> io::Result<net::SocketAddr> {
-    match name(path) {
-        Some(name) => net::SocketAddr::from_abstract_name(name.as_bytes()),
-        None => net::SocketAddr::from_pathname(path),
+/// The socket address for `path`. A path that is too long for the kernel is shortened through a
+/// descriptor of its directory, which must stay open while the address is used.
+fn address(path: &Path) -> io::Result<(net::SocketAddr, Option<File>)> {
+    if let Some(name) = name(path) {
+        return Ok((net::SocketAddr::from_abstract_name(name.as_bytes())?, None));
+    }
+    match path.parent().zip(path.file_name()) {
+        Some((parent, file)) if path.as_os_str().len() > SOCKET_PATH_MAX => {
+            let directory = File::open(parent.join("."))?;
+            let short = Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string());
+            let address = net::SocketAddr::from_pathname(short.join(file))?;
+            Ok((address, Some(directory)))
+        }
+        _ => Ok((net::SocketAddr::from_pathname(path)?, None)),
     }
 }
 

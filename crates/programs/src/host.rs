@@ -1,36 +1,35 @@
 //! A station as the host of programs: it claims seats that nobody has, and keeps a process running for each.
 //!
 //! ```text
-//!   look ──► a seat is free ──► claimed ──► process ──► killed, or another one was lost: the next one at once
+//!   look ──► a slot is free ──► claimed ──► supervisor: runs and restarts the worker process
 //!     ▲                                        │
-//!     └── the program has ended: it is ended ◄─┴──► ended by a mistake: so has the program
+//!     └── the job has ended: kill the worker ◄─┴──► it cannot be restarted: the job fails
 //! ```
 //!
-//! Each station takes one seat of a program and, if nobody comes for the others, one more after a while. So those of a
-//! station that was lost go to its successor, or to whoever is there.
+//! Stations claim free slots without coordination. Each one raises its [quota] the longer a slot
+//! stays free, which spreads the workers evenly and moves a lost station's workers within 0.3 s.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use plurix::net::Address;
 use plurix::{Result, Station};
 use rustix::fs::{MemfdFlags, memfd_create};
-use rustix::process::{Pid, Signal, kill_process};
 
 use crate::record::{Record, directory, directory_mut, record};
 use crate::submit::Texts;
-use crate::{Ending, LOST, finish};
+use crate::supervisor::Supervisor;
+use crate::{Ending, finish, slots};
 
 /// The names by which a program's process is told what it is.
 pub mod environment {
@@ -50,17 +49,14 @@ pub mod environment {
     pub const PLAIN: &str = "PLURIX_INSECURE_PLAIN";
 }
 
-/// For each seat of a program that a station has, it leaves the next one to others for so long.
-const COURTESY: Duration = Duration::from_millis(200);
-/// A process that ends sooner has done nothing.
-const QUICK: Duration = Duration::from_millis(500);
-/// After so many of them in a row there is a pause before each.
-const QUICK_MAX: u32 = 20;
-const PAUSE: Duration = Duration::from_millis(100);
-/// What is kept of the last words of a process.
-const WORDS_MAX: usize = 16 << 10;
-/// Exit codes of processes that a signal has ended begin here.
-const SIGNALS: i32 = 128;
+/// Time from the loss of a station until the others claim their share of its slots rounded down,
+/// rounded up, and all of them. The first delay lets a restarted station take its slots back.
+const TAKEOVER_DELAYS_MS: [u128; 3] = [150, 200, 300];
+/// The same for a new job, whose stations may still be starting.
+const START_DELAYS_MS: [u128; 3] = [50, 100, 500];
+/// Interval between two calls of [`Host::look`] while a deadline is running, and otherwise.
+const BUSY_PERIOD: Duration = Duration::from_millis(10);
+const IDLE_PERIOD: Duration = Duration::from_millis(100);
 
 /// What the processes of programs need to know.
 #[derive(Debug, Clone)]
@@ -75,19 +71,12 @@ pub struct HostOptions {
 #[derive(Debug)]
 pub struct Host {
     options: HostOptions,
-    running: BTreeMap<(u64, usize), Arc<Seat>>,
+    running: BTreeMap<(u64, usize), Arc<Supervisor>>,
     /// Since when this station has seen a program lack somebody.
     lacking: BTreeMap<u64, Instant>,
     files: BTreeMap<u64, Arc<Executable>>,
     events: Sender<Failure>,
     failures: Receiver<Failure>,
-}
-
-/// A seat that this station has.
-#[derive(Debug, Default)]
-struct Seat {
-    is_over: AtomicBool,
-    process: Mutex<Option<Pid>>,
 }
 
 /// A process has ended so that the program must.
@@ -111,7 +100,9 @@ struct Executable {
 impl Host {
     /// That of a station that has no programs yet.
     #[must_use]
-    pub fn new(options: HostOptions) -> Self {
+    pub fn new(mut options: HostOptions) -> Self {
+        // Workers run in the job's directory, not in the station's.
+        options.address = options.address.absolute();
         let (events, failures) = channel();
         Self {
             options,
@@ -165,7 +156,51 @@ impl Host {
         }
         self.end_others(station, &running);
         for record in &running {
-            self.take_seat(station, record)?;
+            self.claim_slots(station, record)?;
+            self.check_workers(station, record.number)?;
+        }
+        Ok(())
+    }
+
+    /// The longest time until the next call of [`look`](Self::look).
+    #[must_use]
+    pub fn period(&self) -> Duration {
+        let is_failing = self.running.values().any(|worker| worker.is_failing());
+        if is_failing || !self.lacking.is_empty() {
+            BUSY_PERIOD
+        } else {
+            IDLE_PERIOD
+        }
+    }
+
+    /// This station's workers of a job, with their slots.
+    fn workers(&self, number: u64) -> impl Iterator<Item = (usize, &Supervisor)> {
+        let workers = self.running.range((number, 0)..(number + 1, 0));
+        workers.map(|((_, seat), worker)| (*seat, &**worker))
+    }
+
+    /// Passes the cluster's view of each worker to its supervisor, and publishes its waits.
+    fn check_workers(&self, station: &mut Station, number: u64) -> Result<()> {
+        for (seat, worker) in self.workers(number) {
+            let found = station.transaction(|tx| {
+                let slot = slots::slots(tx, number)?.get(seat);
+                let Some((at, slot)) = record(tx, number)?.zip(slot) else {
+                    return Ok(None);
+                };
+                let progress = *tx.get(tx.get(at)?.progress)?;
+                Ok(Some((progress, slot.session(tx), slot.note(tx)?)))
+            })?;
+            let Some((progress, session, published)) = found else {
+                continue;
+            };
+            let mut note = worker.check(progress, session).unwrap_or_default();
+            slots::truncate(&mut note);
+            if note != published {
+                station.transaction(|tx| match slots::slot(tx, number, seat)? {
+                    Some(slot) => slots::set_note(tx, slot, &note),
+                    None => Ok(()),
+                })?;
+            }
         }
         Ok(())
     }
@@ -186,36 +221,41 @@ impl Host {
         self.lacking.retain(|number, _| is_known(number));
     }
 
-    /// Takes a seat that nobody has, unless somebody else should.
-    fn take_seat(&mut self, station: &mut Station, record: &Record) -> Result<()> {
+    /// Claims free slots of a job up to this station's quota, and starts their workers.
+    fn claim_slots(&mut self, station: &mut Station, record: &Record) -> Result<()> {
         let number = record.number;
-        let Some((_, life)) = station.transaction(|tx| Ok(record.free_seat(tx)))? else {
+        let free = station.transaction(|tx| Ok(record.free_seats(tx)))?;
+        let Some(first) = free.first() else {
             self.lacking.remove(&number);
             return Ok(());
         };
-        // The station that had it is most often back at once, and one that never was taken nobody waits for.
-        let courtesy = match life {
-            0 => COURTESY / 10,
-            _ => COURTESY,
+        let delays = match record.claims[*first] {
+            0 => START_DELAYS_MS,
+            _ => TAKEOVER_DELAYS_MS,
         };
-        let here = self.running.range((number, 0)..(number + 1, 0)).count();
         let since = *self.lacking.entry(number).or_insert_with(Instant::now);
-        if since.elapsed() < courtesy * here as u32 {
-            return Ok(());
-        }
+        let quota = quota(
+            record.seats as usize,
+            station.members(),
+            since.elapsed(),
+            delays,
+        );
+        let wanted = quota.saturating_sub(self.workers(number).count());
         let claimed = station.transaction(|tx| {
             let Some(at) = crate::record::record(tx, number)? else {
-                return Ok(None);
+                return Ok(Vec::new());
             };
-            let (now, own) = (*tx.get(at)?, tx.incarnation().0);
-            let seat = now.free_seat(tx).filter(|_| now.is_running());
-            if let Some((seat, _)) = seat {
-                tx.get_mut(at)?.claims[seat] = own;
+            let mut claimed = Vec::new();
+            for seat in tx.get(at)?.free_seats(tx).into_iter().take(wanted) {
+                if let Some(slot) = slots::slot(tx, number, seat)? {
+                    tx.get_mut(slot)?.pid = 0;
+                    tx.get_mut(at)?.claims[seat] = tx.incarnation().0;
+                    claimed.push(seat);
+                }
             }
-            Ok(seat)
+            Ok(claimed)
         })?;
-        if let Some((seat, _)) = claimed {
-            self.lacking.remove(&number);
+        for seat in claimed {
             self.run(station, record, seat)?;
         }
         Ok(())
@@ -232,11 +272,16 @@ impl Host {
                 file
             }
         };
-        let place = Arc::new(Seat::default());
+        let place = Arc::new(Supervisor::default());
         self.running.insert((number, seat), Arc::clone(&place));
         let (options, events) = (self.options.clone(), self.events.clone());
         let keep = move || {
-            if let Some((exit_code, text)) = place.keep(&file, &options, (number, seat)) {
+            let start = || {
+                file.start(&options, (number, seat)).map_err(|error| {
+                    io::Error::other(format!("cannot run {}: {error}", file.path.display()))
+                })
+            };
+            if let Some((exit_code, text)) = place.run(start) {
                 let text = format!("worker {seat}: {text}");
                 // Without a host there is nobody to tell.
                 let _ = events.send(Failure {
@@ -266,101 +311,18 @@ impl Drop for Host {
     }
 }
 
-impl Seat {
-    /// Ends its process, and starts no other.
-    fn end(&self) {
-        self.is_over.store(true, Ordering::Release);
-        let process = self.process.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(process) = *process {
-            // One that has ended just now needs no signal.
-            let _ = kill_process(process, Signal::KILL);
-        }
-    }
-
-    /// Runs one process after the other until the program has ended, or must: then returns why.
-    fn keep(
-        &self,
-        file: &Executable,
-        options: &HostOptions,
-        place: (u64, usize),
-    ) -> Option<(i32, String)> {
-        let mut quick = 0;
-        loop {
-            let begun = Instant::now();
-            let started = {
-                // So that whoever ends the seat finds the process, or it is never started.
-                let mut process = self.process.lock().unwrap_or_else(PoisonError::into_inner);
-                if self.is_over.load(Ordering::Acquire) {
-                    return None;
-                }
-                let started = file.start(options, place);
-                *process = started
-                    .as_ref()
-                    .ok()
-                    .map(|(child, _)| Pid::from_child(child));
-                started
-            };
-            let (status, words) = match started.and_then(|(child, words)| wait(child, words)) {
-                Ok(ended) => ended,
-                Err(error) => {
-                    let path = file.path.display();
-                    return Some((127, format!("cannot run {path}: {error}")));
-                }
-            };
-            *self.process.lock().unwrap_or_else(PoisonError::into_inner) = None;
-            match (status.code(), status.signal()) {
-                (Some(0), _) => return None,
-                (Some(LOST), _) => {}
-                (Some(code), _) => return Some((code, tell(&format!("exit code {code}"), &words))),
-                (None, signal) => {
-                    let signal = signal.unwrap_or(0);
-                    if is_mistake(signal) {
-                        let text = tell(&format!("ended by signal {signal}"), &words);
-                        return Some((SIGNALS + signal, text));
-                    }
-                }
-            }
-            quick = match begun.elapsed() < QUICK {
-                true => quick + 1,
-                false => 0,
-            };
-            if quick > QUICK_MAX {
-                std::thread::sleep(PAUSE);
-            }
-        }
-    }
-}
-
-/// Whether a process gets such a signal for what it does, and not from somebody who ends it.
-fn is_mistake(signal: i32) -> bool {
-    let from_others = [
-        Signal::KILL,
-        Signal::TERM,
-        Signal::INT,
-        Signal::HUP,
-        Signal::QUIT,
+/// Maximum number of a job's `seats` that one of `stations` holds after a slot was `free_for` so
+/// long. The last stage covers stations that are busy or run no jobs.
+fn quota(seats: usize, stations: usize, free_for: Duration, delays_ms: [u128; 3]) -> usize {
+    let stations = stations.max(1);
+    let stages = [
+        1,
+        (seats / stations).max(1),
+        seats.div_ceil(stations),
+        seats,
     ];
-    from_others.iter().all(|other| other.as_raw() != signal)
-}
-
-/// Waits for the end of a process; returns what it said, too.
-fn wait(mut child: Child, mut words: io::PipeReader) -> io::Result<(ExitStatus, String)> {
-    let mut said = Vec::new();
-    let mut part = [0; 4096];
-    while let Ok(count @ 1..) = words.read(&mut part) {
-        said.extend_from_slice(&part[..count]);
-        let excess = said.len().saturating_sub(WORDS_MAX);
-        said.drain(..excess);
-    }
-    let text = String::from_utf8_lossy(&said).trim().to_owned();
-    Ok((child.wait()?, text))
-}
-
-fn tell(how: &str, words: &str) -> String {
-    match words {
-        "" => how.to_owned(),
-        words => words.to_owned(),
-    }
+    let passed = delays_ms.iter().filter(|ms| free_for.as_millis() >= **ms);
+    stages[passed.count()]
 }
 
 impl Executable {
@@ -460,4 +422,20 @@ fn memory_file(name: &str, bytes: &[u8]) -> io::Result<OwnedFd> {
 /// Where others of this machine, too, find an open file.
 fn path_of(file: &impl AsRawFd) -> PathBuf {
     format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn survivors_take_over_equal_shares_before_any_takes_more() {
+        let quotas = |seats, stations| {
+            let times = [0, 150, 200, 300].map(Duration::from_millis);
+            times.map(|time| quota(seats, stations, time, TAKEOVER_DELAYS_MS))
+        };
+        assert_eq!(quotas(64, 3), [1, 21, 22, 64]);
+        assert_eq!(quotas(2, 3), [1, 1, 1, 2]);
+        assert_eq!(quotas(8, 1), [1, 8, 8, 8]);
+    }
 }

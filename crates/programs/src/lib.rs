@@ -15,17 +15,23 @@ mod error;
 mod executable;
 mod host;
 mod layout;
+mod oom;
 mod output;
 mod record;
+mod restart;
 pub mod rounds;
+mod slots;
 mod submit;
+mod supervisor;
 
 pub use error::ProgramError;
 pub use executable::{INTERFACE, check as check_executable};
 pub use host::{Host, HostOptions, environment};
 pub use layout::{GLOBALS, Layout, MEMORY, OUTPUT_BYTES, STACK_BYTES, UNIT_BYTES};
+pub use oom::OomWatch;
 pub use output::{Entry, MODELS, Output, Stream};
 pub use record::{
-    Ending, LOST, Program, SEATS_MAX, State, cancel, find, finish, grow, list, progress,
+    Ending, LOST, Program, RETRY, SEATS_MAX, State, cancel, find, finish, grow, list, poll,
 };
+pub use slots::{WaitReporter, register};
 pub use submit::{Submission, submit, submit_and};

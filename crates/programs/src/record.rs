@@ -19,6 +19,9 @@ use crate::{Layout, ProgramError};
 pub const SEATS_MAX: usize = 64;
 /// A process of a program ends so when another one was lost: it is started again, and goes on with the others.
 pub const LOST: i32 = 75;
+/// Exit code of a worker process that has printed an error which may be transient. It is restarted
+/// after a back-off, and the job fails with that error if it recurs.
+pub const RETRY: i32 = 76;
 
 const DIRECTORY: &str = "programs";
 
@@ -127,6 +130,8 @@ pub struct Program {
     pub exit_code: i32,
     /// Why it failed.
     pub failure: Option<String>,
+    /// What a running job is waiting for, if anything. Completes "the job is waiting for".
+    pub waiting: Option<String>,
     /// How many workers it has.
     pub seats: usize,
     /// How many of them run on stations that live.
@@ -165,11 +170,11 @@ impl Record {
         self.state() == State::Running
     }
 
-    /// A seat that no living station has, and the life that had it last.
-    pub(crate) fn free_seat(&self, tx: &Transaction<'_>) -> Option<(usize, u64)> {
-        let claims = self.claims.iter().take(self.seats as usize).copied();
-        let is_free = |life: &u64| *life == 0 || !tx.is_alive(Incarnation(*life));
-        claims.enumerate().find(|(_, life)| is_free(life))
+    /// The slots that no live station has claimed.
+    pub(crate) fn free_seats(&self, tx: &Transaction<'_>) -> Vec<usize> {
+        let is_free = |life: u64| life == 0 || !tx.is_alive(Incarnation(life));
+        let seats = 0..(self.seats as usize).min(SEATS_MAX);
+        seats.filter(|seat| is_free(self.claims[*seat])).collect()
     }
 
     pub(crate) fn layout(&self) -> Layout {
@@ -213,11 +218,7 @@ pub(crate) fn record(tx: &Transaction<'_>, number: u64) -> Result<Option<Ptr<Rec
 /// A program by its number.
 pub fn find(station: &mut Station, number: u64) -> std::result::Result<Program, ProgramError> {
     station.latest()?;
-    let found = station.transaction(|tx| {
-        let record = record(tx, number)?;
-        record.map(|record| describe(tx, record)).transpose()
-    })?;
-    found.ok_or(ProgramError::Unknown(number))
+    poll(station, number)
 }
 
 /// All programs, the oldest first.
@@ -256,6 +257,7 @@ fn describe(tx: &Transaction<'_>, at: Ptr<Record>) -> Result<Program> {
         state: record.state(),
         exit_code: record.exit_code as i32,
         failure,
+        waiting: crate::slots::waiting(tx, &record)?,
         seats: claims.len(),
         present: match record.is_running() {
             true => claims.iter().filter(is_present).count(),
@@ -284,15 +286,13 @@ pub(crate) fn since_epoch() -> Duration {
         .unwrap_or_default()
 }
 
-/// What has become of a program, and how many lines it has passed: what is asked again and again.
-pub fn progress(station: &mut Station, number: u64) -> Result<Option<(State, u64)>> {
-    station.transaction(|tx| {
-        let Some(record) = record(tx, number)? else {
-            return Ok(None);
-        };
-        let record = tx.get(record)?;
-        Ok(Some((record.state(), *tx.get(record.progress)?)))
-    })
+/// Like [`find`], without a round trip to the page server: for clients that poll.
+pub fn poll(station: &mut Station, number: u64) -> std::result::Result<Program, ProgramError> {
+    let found = station.transaction(|tx| {
+        let record = record(tx, number)?;
+        record.map(|record| describe(tx, record)).transpose()
+    })?;
+    found.ok_or(ProgramError::Unknown(number))
 }
 
 /// Ends a program that runs, unless somebody has ended it; returns whether this was it.

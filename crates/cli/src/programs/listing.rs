@@ -38,6 +38,17 @@ pub(crate) fn programs(options: &ProgramsOptions) -> anyhow::Result<Exit> {
     }
     let head = "number|state|exit code|workers|lines|lasted|command";
     table::print(head, programs.iter().map(row));
+    for program in &programs {
+        if let Some(reason) = &program.waiting {
+            output::line(format_args!(
+                "job {} is waiting for {reason}",
+                program.number
+            ));
+        }
+        if let Some(failure) = program.failure.as_ref().and_then(|it| it.lines().next()) {
+            output::line(format_args!("job {} failed: {failure}", program.number));
+        }
+    }
     Ok(Exit::Done)
 }
 
@@ -68,6 +79,7 @@ fn as_json(program: &Program) -> Value {
         "state": program.state.name(),
         "exit_code": (program.state != State::Running).then_some(program.exit_code),
         "failure": program.failure,
+        "waiting_for": program.waiting,
         "workers": program.seats,
         "present": program.present,
         "lines": program.lines,

@@ -1,0 +1,141 @@
+//! Distinguishes the kernel's out-of-memory killer from other senders of SIGKILL.
+//!
+//! A parent only sees signal 9. The kernel counts OOM kills per memory cgroup, and child processes
+//! share their parent's cgroup, so a count that rose while the child ran identifies the cause.
+
+use std::fs::read_to_string;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+/// Cgroup v1 reports "no limit" as a number close to `i64::MAX`.
+const UNLIMITED: u64 = 1 << 60;
+
+/// The OOM kill count at the moment when a child process started.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct OomWatch {
+    kills: u64,
+}
+
+impl OomWatch {
+    /// Records the current count. Call this before starting the child.
+    #[must_use]
+    pub fn start() -> Self {
+        let kills = kills(own_cgroups());
+        Self { kills }
+    }
+
+    /// Call this for a child that died of SIGKILL. If the OOM killer has run since
+    /// [`start`](Self::start), returns a message that names the memory limit.
+    #[must_use]
+    pub fn cause(self) -> Option<String> {
+        let cgroups = own_cgroups();
+        (kills(cgroups) > self.kills).then(|| match limit(cgroups) {
+            Some((bytes, file)) => format!(
+                "out of memory: the cgroup memory limit is {} MiB, set in {}",
+                bytes >> 20,
+                file.display()
+            ),
+            None => "out of memory: the machine's RAM is exhausted".to_owned(),
+        })
+    }
+}
+
+/// The directories of this process's memory cgroup and of its ancestors, innermost first.
+fn own_cgroups() -> &'static [PathBuf] {
+    static CGROUPS: OnceLock<Vec<PathBuf>> = OnceLock::new();
+    CGROUPS.get_or_init(|| {
+        let read = |file| {
+            let bytes = std::fs::read(file).unwrap_or_default();
+            String::from_utf8_lossy(&bytes).into_owned()
+        };
+        cgroups(&read("/proc/self/cgroup"), &read("/proc/self/mountinfo")).unwrap_or_default()
+    })
+}
+
+fn cgroups(membership: &str, mountinfo: &str) -> Option<Vec<PathBuf>> {
+    let has_memory = |list: &str| list.split(',').any(|name| name == "memory");
+    let mut entries = membership
+        .lines()
+        .filter_map(|line| line.split_once(':')?.1.split_once(':'));
+    let v1 = entries.clone().find(|(names, _)| has_memory(names));
+    let (_, path) = v1.or_else(|| entries.find(|(names, _)| names.is_empty()))?;
+    mountinfo.lines().find_map(|line| {
+        let (mount, filesystem) = line.split_once(" - ")?;
+        let mut filesystem = filesystem.split(' ');
+        let is_wanted = match (v1, filesystem.next()?) {
+            (Some(_), "cgroup") => has_memory(filesystem.nth(1)?),
+            (None, "cgroup2") => true,
+            _ => false,
+        };
+        // In a container only a subtree may be mounted.
+        let mut mount = mount.split(' ').skip(3);
+        let (root, directory) = (mount.next()?, Path::new(mount.next()?));
+        let below = Path::new(path).strip_prefix(root).ok()?;
+        is_wanted.then(|| below.ancestors().map(|it| directory.join(it)).collect())
+    })
+}
+
+/// OOM kills in the innermost cgroup that counts them, or else on the whole machine.
+fn kills(cgroups: &[PathBuf]) -> u64 {
+    let files = cgroups
+        .iter()
+        .flat_map(|cgroup| ["memory.events", "memory.oom_control"].map(|name| cgroup.join(name)));
+    let count = files.chain(["/proc/vmstat".into()]).find_map(|file| {
+        let text = read_to_string(file).ok()?;
+        text.lines()
+            .find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok())
+    });
+    count.unwrap_or(0)
+}
+
+/// The lowest memory limit in bytes, and the file that sets it.
+fn limit(cgroups: &[PathBuf]) -> Option<(u64, PathBuf)> {
+    let files = cgroups
+        .iter()
+        .flat_map(|cgroup| ["memory.max", "memory.limit_in_bytes"].map(|name| cgroup.join(name)));
+    let limits = files.filter_map(|file| {
+        let bytes: u64 = read_to_string(&file).ok()?.trim().parse().ok()?;
+        (bytes < UNLIMITED).then_some((bytes, file))
+    });
+    limits.min_by_key(|(bytes, _)| *bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_and_limits_are_found_in_both_cgroup_versions() {
+        for (membership, filesystem, events, max, unlimited) in [
+            (
+                "5:cpu:/x\n4:memory:/box/job/step\n0::/",
+                "cgroup cgroup rw,memory",
+                "memory.oom_control",
+                "memory.limit_in_bytes",
+                "9223372036854771712",
+            ),
+            (
+                "0::/box/job/step",
+                "cgroup2 cgroup2 rw",
+                "memory.events",
+                "memory.max",
+                "max",
+            ),
+        ] {
+            let mount = tempfile::tempdir().unwrap();
+            let job = mount.path().join("job");
+            let step = job.join("step");
+            std::fs::create_dir_all(&step).unwrap();
+            std::fs::write(step.join(events), "oom_kill_disable 0\noom 9\noom_kill 3\n").unwrap();
+            std::fs::write(step.join(max), unlimited).unwrap();
+            let mountinfo = format!(
+                "1 0 0:1 / /cpu rw - cgroup cgroup rw,cpu\n2 0 0:2 /box {} rw - {filesystem}",
+                mount.path().display()
+            );
+            let cgroups = cgroups(membership, &mountinfo).unwrap();
+            assert_eq!((kills(&cgroups), limit(&cgroups)), (3, None));
+            std::fs::write(job.join(max), "200000000\n").unwrap();
+            assert_eq!(limit(&cgroups), Some((200_000_000, job.join(max))));
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! The restart policy for a job's worker processes: back-off and limits.
+//!
+//! Only failures since the job last made progress count, so a long job survives any number of
+//! them.
+
+use std::time::Duration;
+
+/// Interruptions are restarted immediately, unless this many in a row each came within [`QUICK`].
+const IMMEDIATE_RESTARTS: u32 = 10;
+const QUICK: Duration = Duration::from_secs(1);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// Why a worker process ended, if another attempt may succeed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// It lost a peer or its session, or it was killed.
+    Interrupted,
+    /// It reported an error of its own.
+    Error,
+    /// The kernel's OOM killer ended it.
+    OutOfMemory,
+}
+
+impl Cause {
+    /// Number of such failures without progress at which the job fails.
+    fn limit(self) -> u32 {
+        match self {
+            Self::Interrupted => 50,
+            Self::Error => 5,
+            Self::OutOfMemory => 3,
+        }
+    }
+}
+
+/// The failures of one worker slot since the job last made progress.
+#[derive(Debug, Default)]
+pub(crate) struct Restarts {
+    /// The furthest that the job has come. Repeating work after a rollback is not progress.
+    progress: u64,
+    /// Indexed by [`Cause`].
+    failures: [u32; 3],
+    /// Consecutive processes that ended within [`QUICK`].
+    quick: u32,
+}
+
+impl Restarts {
+    /// Records the job's progress counter.
+    pub(crate) fn observe(&mut self, progress: u64) {
+        if progress > self.progress {
+            *self = Self {
+                progress,
+                ..Self::default()
+            };
+        }
+    }
+
+    /// Number of failures since the job last made progress.
+    pub(crate) fn count(&self) -> u32 {
+        self.failures.iter().sum()
+    }
+
+    /// Whether the failures look like a loop rather than an ordinary recovery.
+    pub(crate) fn is_looping(&self) -> bool {
+        self.count() > self.failures[Cause::Interrupted as usize].min(2)
+    }
+
+    /// Records a failure. Returns the delay before the restart, or `None` at the limit.
+    pub(crate) fn fail(&mut self, cause: Cause, lifetime: Duration) -> Option<Duration> {
+        self.quick = if lifetime < QUICK { self.quick + 1 } else { 0 };
+        let failures = &mut self.failures[cause as usize];
+        *failures += 1;
+        let doublings = match cause {
+            Cause::Interrupted => self.quick.checked_sub(IMMEDIATE_RESTARTS + 1),
+            Cause::Error | Cause::OutOfMemory => Some(*failures - 1),
+        };
+        let backoff = |doublings: u32| BACKOFF_MAX.min(BACKOFF_MIN * (1 << doublings.min(8)));
+        (*failures < cause.limit()).then(|| doublings.map_or(Duration::ZERO, backoff))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CAUSES: [Cause; 3] = [Cause::Interrupted, Cause::Error, Cause::OutOfMemory];
+
+    fn delays(cause: Cause, lifetime: Duration) -> Vec<Duration> {
+        let mut restarts = Restarts::default();
+        let next = || {
+            // Each attempt rolls back and reaches the same point again.
+            restarts.observe(0);
+            restarts.observe(7);
+            restarts.fail(cause, lifetime)
+        };
+        std::iter::from_fn(next).take(1000).collect()
+    }
+
+    #[test]
+    fn every_loop_backs_off_and_ends() {
+        for cause in CAUSES {
+            let delays = delays(cause, Duration::ZERO);
+            assert_eq!(delays.len() as u32 + 1, cause.limit());
+            assert!(delays.is_sorted() && delays.last() > Some(&BACKOFF_MIN));
+        }
+    }
+
+    #[test]
+    fn recovery_from_a_lost_peer_is_not_delayed() {
+        assert!(
+            delays(Cause::Interrupted, QUICK)
+                .iter()
+                .all(Duration::is_zero)
+        );
+        assert!(delays(Cause::Interrupted, Duration::ZERO)[0].is_zero());
+    }
+
+    #[test]
+    fn a_job_that_makes_progress_never_reaches_a_limit() {
+        for cause in CAUSES {
+            let mut restarts = Restarts::default();
+            for progress in 1..1000 {
+                restarts.observe(progress);
+                assert!(restarts.fail(cause, Duration::ZERO) <= Some(BACKOFF_MIN));
+                assert_eq!(restarts.count(), 1);
+            }
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! The state of a running job's worker slots in the heap: each worker's session, and what it is
+//! waiting for.
+//!
+//! A worker process [registers](register) its session before it touches the job. Its station then
+//! knows when the cluster declares it failed. Clients read the rest, to explain a stalled job.
+
+use std::time::{Duration, Instant};
+
+use plurix::{Incarnation, Ptr, Result, Station, Transaction, plain};
+
+use crate::SEATS_MAX;
+use crate::record::{Record, record, root};
+
+/// Longest note, in bytes.
+const NOTE_BYTES_MAX: usize = 1000;
+/// A wait is reported once it has lasted this long, and no more often than this.
+const REPORT_AFTER: Duration = Duration::from_secs(3);
+/// An unchanged report is repeated at this interval.
+const REPEAT_AFTER: Duration = Duration::from_secs(60);
+
+/// One worker slot.
+#[plain]
+pub(crate) struct Slot {
+    /// The session of the newest worker process; zero for none.
+    pub(crate) incarnation: u64,
+    /// That process's id on its host; zero after the slot has moved to another station.
+    pub(crate) pid: u64,
+    /// Bytes of address space that the worker is waiting for.
+    pub(crate) wanted_bytes: u64,
+    /// Why the station cannot keep the worker running; null or empty if it can.
+    pub(crate) note: Ptr<[u8]>,
+}
+
+/// The newest worker process that registered for a slot.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Session {
+    pub(crate) pid: u64,
+    pub(crate) is_alive: bool,
+}
+
+fn slots_root(number: u64) -> String {
+    format!("{}/slots", root(number))
+}
+
+/// The slots of a job; empty before the first one is claimed.
+pub(crate) fn slots<'t>(tx: &'t Transaction<'_>, number: u64) -> Result<&'t [Slot]> {
+    let found = tx.find_root::<[Slot]>(&slots_root(number))?;
+    found.map_or(Ok(&[]), |slots| tx.get(slots))
+}
+
+/// Where a slot is, or `None` unless the job is running.
+pub(crate) fn slot(
+    tx: &mut Transaction<'_>,
+    number: u64,
+    seat: usize,
+) -> Result<Option<Ptr<Slot>>> {
+    match record(tx, number)? {
+        Some(at) if tx.get(at)?.is_running() => {}
+        _ => return Ok(None),
+    }
+    let name = slots_root(number);
+    if let Some(slots) = tx.find_root::<[Slot]>(&name)? {
+        return Ok(slots.get(seat));
+    }
+    let slots = tx.alloc_slice::<Slot>(SEATS_MAX)?;
+    tx.set_root(&name, slots)?;
+    Ok(slots.get(seat))
+}
+
+impl Slot {
+    pub(crate) fn session(&self, tx: &Transaction<'_>) -> Session {
+        Session {
+            pid: self.pid,
+            is_alive: self.incarnation != 0 && tx.is_alive(Incarnation(self.incarnation)),
+        }
+    }
+
+    pub(crate) fn note(&self, tx: &Transaction<'_>) -> Result<String> {
+        if self.note.is_null() {
+            return Ok(String::new());
+        }
+        Ok(String::from_utf8_lossy(tx.get(self.note)?).into_owned())
+    }
+}
+
+/// Shortens a note to what a slot stores.
+pub(crate) fn truncate(note: &mut String) {
+    while note.len() > NOTE_BYTES_MAX {
+        note.pop();
+    }
+}
+
+/// Replaces a slot's note.
+pub(crate) fn set_note(tx: &mut Transaction<'_>, slot: Ptr<Slot>, note: &str) -> Result<()> {
+    let new = tx.alloc_slice_from(note.as_bytes())?;
+    let old = std::mem::replace(&mut tx.get_mut(slot)?.note, new);
+    tx.free(old)
+}
+
+/// Registers the session of `station` as the worker in slot `seat` of job `number`. Every worker
+/// process calls this first. When the session ends, the process's station kills and restarts it.
+///
+/// Returns `false` if the job is not running; the process must then exit with code 0.
+pub fn register(station: &mut Station, number: u64, seat: usize) -> Result<bool> {
+    station.latest()?;
+    station.transaction(|tx| {
+        let Some(at) = slot(tx, number, seat)? else {
+            return Ok(false);
+        };
+        let incarnation = tx.incarnation().0;
+        let slot = tx.get_mut(at)?;
+        (slot.incarnation, slot.pid) = (incarnation, std::process::id().into());
+        slot.wanted_bytes = 0;
+        Ok(true)
+    })
+}
+
+/// What a job is waiting for, if anything.
+pub(crate) fn waiting(tx: &Transaction<'_>, record: &Record) -> Result<Option<String>> {
+    if !record.is_running() {
+        return Ok(None);
+    }
+    let free = record.free_seats(tx).len();
+    if free > 0 {
+        return Ok(Some(format!(
+            "a station to run {free} of its {} workers; start one with 'plurix station'",
+            record.seats
+        )));
+    }
+    let mut notes = Vec::new();
+    for (seat, slot) in slots(tx, record.number)?.iter().enumerate() {
+        if slot.wanted_bytes > 0 {
+            let mebibytes = slot.wanted_bytes >> 20;
+            return Ok(Some(format!(
+                "{mebibytes} MiB of address space, which other jobs are using; cancel one, or use \
+                 a larger heap (page-server --heap-bytes)"
+            )));
+        }
+        let note = slot.note(tx)?;
+        if !note.is_empty() {
+            notes.push(format!("worker {seat}, which {note}"));
+        }
+    }
+    // Workers that restart because a peer does have the least informative notes, so show several.
+    notes.truncate(4);
+    Ok((!notes.is_empty()).then(|| notes.join("; and for ")))
+}
+
+/// Rate limit for the messages of a client that follows a job and reports what it is waiting for.
+#[derive(Debug, Default)]
+pub struct WaitReporter {
+    since: Option<Instant>,
+    reported: Option<(Instant, String)>,
+}
+
+impl WaitReporter {
+    /// Takes [`Program::waiting`](crate::Program::waiting) of job `number`. Returns a message when
+    /// the job has waited for 3 s, when the reason changes, and once a minute.
+    pub fn report(&mut self, number: u64, waiting: Option<&str>) -> Option<String> {
+        self.report_at(Instant::now(), number, waiting)
+    }
+
+    fn report_at(&mut self, now: Instant, number: u64, waiting: Option<&str>) -> Option<String> {
+        let Some(reason) = waiting else {
+            *self = Self::default();
+            return None;
+        };
+        let due = match &self.reported {
+            Some((at, reported)) if reported == reason => *at + REPEAT_AFTER,
+            Some((at, _)) => *at + REPORT_AFTER,
+            None => *self.since.get_or_insert(now) + REPORT_AFTER,
+        };
+        (now >= due).then(|| {
+            self.reported = Some((now, reason.to_owned()));
+            format!("job {number} is waiting for {reason}")
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_lasting_waits_are_reported_and_not_too_often() {
+        let (mut reporter, start) = (WaitReporter::default(), Instant::now());
+        for (second, waiting, is_reported) in [
+            (0, Some("a"), false),
+            (2, None, false),
+            (4, Some("a"), false),
+            (7, Some("a"), true),
+            (8, Some("b"), false),
+            (10, Some("b"), true),
+            (30, Some("b"), false),
+            (70, Some("b"), true),
+        ] {
+            let report = reporter.report_at(start + Duration::from_secs(second), 1, waiting);
+            assert_eq!(report.is_some(), is_reported, "at {second} s");
+        }
+    }
+}

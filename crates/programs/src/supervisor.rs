@@ -1,0 +1,304 @@
+//! Keeps one worker process of a job running, and records why it had to be restarted.
+//!
+//! | the process | then |
+//! |---|---|
+//! | exits with code 0 | nothing: it has recorded the end of the job |
+//! | exits with [`LOST`], is killed, or is declared failed | it is restarted immediately |
+//! | exits with [`RETRY`], or runs out of memory | it is restarted after a back-off |
+//! | exits with another code, or crashes | the job fails |
+//!
+//! The job also fails when restarts reach a [limit](crate::restart).
+
+use std::io::{self, PipeReader, Read};
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Child, ExitStatus};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process_group};
+
+use crate::oom::OomWatch;
+use crate::restart::{Cause, Restarts};
+use crate::slots::Session;
+use crate::{LOST, RETRY};
+
+/// Bytes that are kept of the end of a process's messages.
+const MESSAGES_BYTES_MAX: usize = 16 << 10;
+/// Exit codes of processes that a signal has ended begin here.
+const SIGNALS: i32 = 128;
+/// Time for a process to exit by itself after it has left the cluster.
+const EXIT_GRACE: Duration = Duration::from_millis(100);
+/// A process that has not joined the cluster after this time is reported.
+const SLOW_START: Duration = Duration::from_secs(2);
+/// A restart loop is reported until a process has run for this long.
+const STABLE: Duration = Duration::from_secs(30);
+
+/// The supervisor of one worker slot, shared by the slot's thread and its station.
+#[derive(Debug, Default)]
+pub(crate) struct Supervisor {
+    state: Mutex<State>,
+    ended: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    is_over: bool,
+    has_exited: bool,
+    process: Option<Process>,
+    restarts: Restarts,
+    last_failure: String,
+}
+
+#[derive(Debug)]
+struct Process {
+    pid: Pid,
+    started: Instant,
+    messages: Vec<u8>,
+    /// When the station first saw that the process's session had ended.
+    dropped: Option<Instant>,
+    is_declared_failed: bool,
+}
+
+impl Supervisor {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Kills the process and starts no other.
+    pub(crate) fn end(&self) {
+        let mut state = self.state();
+        state.is_over = true;
+        state.process.iter().for_each(Process::kill);
+        self.ended.notify_all();
+    }
+
+    /// Takes the job's progress counter and the slot's newest session, and kills a process that the
+    /// cluster has declared failed. Returns what the slot is waiting for, if anything.
+    pub(crate) fn check(&self, progress: u64, session: Session) -> Option<String> {
+        let state = &mut *self.state();
+        state.restarts.observe(progress);
+        if state.has_exited {
+            return Some("has exited, but the job has not ended".to_owned());
+        }
+        let mut is_recovered = false;
+        if let Some(process) = &mut state.process {
+            let has_joined = session.pid == process.pid.as_raw_nonzero().get() as u64;
+            let age = process.started.elapsed();
+            let has_failed = if has_joined {
+                !session.is_alive
+                    && process.dropped.get_or_insert_with(Instant::now).elapsed() >= EXIT_GRACE
+            } else {
+                // The membership cannot judge a process that was never a member.
+                age >= SLOW_START && process.is_stopped()
+            };
+            if has_failed {
+                process.is_declared_failed = true;
+                process.kill();
+            } else if !has_joined && age >= SLOW_START {
+                let text = "has not joined the cluster";
+                return Some(
+                    process
+                        .last_message()
+                        .map_or_else(|| text.to_owned(), |message| format!("{text}: {message}")),
+                );
+            }
+            is_recovered = age >= STABLE;
+        }
+        (state.restarts.is_looping() && !is_recovered).then(|| {
+            let (count, cause) = (state.restarts.count(), &state.last_failure);
+            format!("is restarting (failures without progress: {count}): {cause}")
+        })
+    }
+
+    /// Whether [`check`](Self::check) is about to kill the process.
+    pub(crate) fn is_failing(&self) -> bool {
+        let state = self.state();
+        let process = state.process.as_ref();
+        process.is_some_and(|process| process.dropped.is_some() && !process.is_declared_failed)
+    }
+
+    /// Runs one process after another. Returns an exit code and a message if the job must fail.
+    pub(crate) fn run(
+        &self,
+        start: impl Fn() -> io::Result<(Child, PipeReader)>,
+    ) -> Option<(i32, String)> {
+        loop {
+            let oom = OomWatch::start();
+            let (status, process) = match self.run_once(&start) {
+                Ok(ended) => ended?,
+                Err(error) => return Some((127, error.to_string())),
+            };
+            let mut state = self.state();
+            if status.success() || state.is_over {
+                state.has_exited = true;
+                return None;
+            }
+            let (cause, text) = process.diagnose(status, oom);
+            let code = match status.code() {
+                Some(LOST | RETRY) => 1,
+                Some(code) => code,
+                None => SIGNALS + status.signal().unwrap_or(0),
+            };
+            let Some(cause) = cause else {
+                return Some((code, text));
+            };
+            let Some(delay) = state.restarts.fail(cause, process.started.elapsed()) else {
+                let count = state.restarts.count();
+                let text = format!("giving up after {count} failures without progress: {text}");
+                return Some((code, text));
+            };
+            state.last_failure = text;
+            drop(
+                self.ended
+                    .wait_timeout_while(state, delay, |state| !state.is_over),
+            );
+        }
+    }
+
+    /// Starts a process and waits for its exit, unless the slot has ended.
+    fn run_once(
+        &self,
+        start: impl Fn() -> io::Result<(Child, PipeReader)>,
+    ) -> io::Result<Option<(ExitStatus, Process)>> {
+        // The lock is held so that `end` either finds the process or prevents its start.
+        let mut state = self.state();
+        if state.is_over {
+            return Ok(None);
+        }
+        let (mut child, mut pipe) = start()?;
+        state.process = Some(Process {
+            pid: Pid::from_child(&child),
+            started: Instant::now(),
+            messages: Vec::new(),
+            dropped: None,
+            is_declared_failed: false,
+        });
+        drop(state);
+        let mut buffer = [0; 4096];
+        while let Ok(count @ 1..) = pipe.read(&mut buffer) {
+            if let Some(Process { messages, .. }) = &mut self.state().process {
+                messages.extend_from_slice(&buffer[..count]);
+                messages.drain(..messages.len().saturating_sub(MESSAGES_BYTES_MAX));
+            }
+        }
+        let status = child.wait();
+        let process = self.state().process.take();
+        Ok(Some(status?).zip(process))
+    }
+}
+
+impl Process {
+    fn kill(&self) {
+        // It may have exited already.
+        let _ = kill_process_group(self.pid, Signal::KILL);
+    }
+
+    fn is_stopped(&self) -> bool {
+        let stat = std::fs::read(format!("/proc/{}/stat", self.pid.as_raw_nonzero()));
+        let stat = stat.unwrap_or_default();
+        let mut fields = stat.rsplit(|byte| *byte == b')');
+        fields.next().is_some_and(|rest| rest.starts_with(b" T"))
+    }
+
+    fn messages(&self) -> String {
+        String::from_utf8_lossy(&self.messages).trim().to_owned()
+    }
+
+    fn last_message(&self) -> Option<String> {
+        self.messages().lines().last().map(str::to_owned)
+    }
+
+    /// Why the process ended. The cause is `None` if a restart cannot help.
+    fn diagnose(&self, status: ExitStatus, oom: OomWatch) -> (Option<Cause>, String) {
+        let last = |default: &str| self.last_message().unwrap_or_else(|| default.to_owned());
+        let all = |default: String| {
+            Some(self.messages())
+                .filter(|it| !it.is_empty())
+                .unwrap_or(default)
+        };
+        let interrupted = Some(Cause::Interrupted);
+        let signal = match status.code() {
+            Some(LOST) => return (interrupted, last("another worker was lost")),
+            Some(RETRY) => return (Some(Cause::Error), last("it reported no cause")),
+            Some(code) => return (None, all(format!("exit code {code}"))),
+            None => status.signal().unwrap_or(0),
+        };
+        if signal == Signal::KILL.as_raw()
+            && let Some(text) = oom.cause()
+        {
+            let text = format!("{text}; give the job more memory or more hosts");
+            return (Some(Cause::OutOfMemory), text);
+        }
+        let external = [
+            Signal::KILL,
+            Signal::TERM,
+            Signal::INT,
+            Signal::HUP,
+            Signal::QUIT,
+        ];
+        if external.iter().all(|other| other.as_raw() != signal) {
+            (None, all(format!("ended by signal {signal}")))
+        } else if self.is_declared_failed {
+            (interrupted, "it stopped responding".to_owned())
+        } else {
+            (interrupted, format!("killed by signal {signal}"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::os::unix::process::CommandExt;
+    use std::process::Command;
+
+    use super::*;
+
+    fn shell(script: &str) -> io::Result<(Child, PipeReader)> {
+        let (reader, writer) = io::pipe()?;
+        let mut command = Command::new("sh");
+        command.args(["-c", script]).stdout(writer).process_group(0);
+        Ok((command.spawn()?, reader))
+    }
+
+    #[test]
+    fn a_repeated_error_fails_the_job_with_its_cause() {
+        let starts = Cell::new(0);
+        let failure = Supervisor::default().run(|| {
+            starts.set(starts.get() + 1);
+            shell(&format!("echo no address space; exit {RETRY}"))
+        });
+        let (code, text) = failure.unwrap();
+        assert_eq!((code, starts.get()), (1, 5));
+        assert!(text.ends_with("no address space"), "{text}");
+    }
+
+    #[test]
+    fn a_process_whose_session_has_ended_is_killed_and_restarted() {
+        let supervisor = Supervisor::default();
+        std::thread::scope(|scope| {
+            let thread = scope.spawn(|| {
+                let is_first = Cell::new(true);
+                supervisor.run(|| {
+                    shell(if is_first.take() {
+                        "kill -STOP $$"
+                    } else {
+                        "exit 9"
+                    })
+                })
+            });
+            let pid = loop {
+                if let Some(process) = &supervisor.state().process {
+                    break process.pid.as_raw_nonzero().get() as u64;
+                }
+                std::thread::yield_now();
+            };
+            while !thread.is_finished() {
+                let is_alive = false;
+                supervisor.check(0, Session { pid, is_alive });
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            assert_eq!(thread.join().unwrap().unwrap().0, 9);
+        });
+    }
+}
