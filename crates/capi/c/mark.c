@@ -4,7 +4,7 @@
 #include <stddef.h>
 
 /* The number is INTERFACE in crates/programs/src/executable.rs. */
-__attribute__((used)) char plurix_mark[] = "plurix-interface=21";
+__attribute__((used)) char plurix_mark[] = "plurix-interface=22";
 
 /* What constructors allocate. */
 __attribute__((aligned(64))) char plurix_early_memory[1 << 20];

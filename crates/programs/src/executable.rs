@@ -9,7 +9,7 @@ use crate::ProgramError;
 
 /// Which interface programs and stations share: the version of the protocol. Whoever changes the layout of a program's memory or of its record
 /// raises that, too.
-pub const INTERFACE: &str = "21";
+pub const INTERFACE: &str = "22";
 
 /// What the C library leaves in a program, with the interface behind it.
 const MARK: &[u8] = b"plurix-interface=";
