@@ -174,6 +174,9 @@ fn run(place: &Place, arguments: Arguments) -> std::result::Result<(), ProgramEr
     team.common_memory = !program.is_apart;
     team.patience = TEAM_PATIENCE;
     team.progress = Some(program.progress);
+    // The job fixes the executable and its input, and its launcher announces a resume.
+    team.fingerprint = Some(0);
+    team.announce_resume = false;
     team.lines = program.lines_every.map(|(every, blocks)| {
         LineOptions::every(every).strategy(match blocks {
             true => CheckpointStrategy::Blocking,

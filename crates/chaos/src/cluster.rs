@@ -229,6 +229,7 @@ impl Cluster {
     pub(crate) fn observer(&self) -> Result<Station> {
         let mut options = Options::default();
         options.observer = true;
+        options.join_timeout = Duration::ZERO;
         if self.machines.are_apart() {
             // It hears of addresses that it cannot reach, which passes.
             options.credentials = Credentials::from_dir(&self.files.keys())?;

@@ -143,6 +143,7 @@ impl Worker {
         loop {
             let mut options = Options::default();
             options.station = Some(self.station);
+            options.join_timeout = Duration::ZERO;
             options.shared_memory = !self.socket_alone;
             if let Some(keys) = &self.keys {
                 options.credentials = Credentials::from_dir(keys)?;

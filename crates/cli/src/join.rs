@@ -18,6 +18,9 @@ pub(crate) fn join(
 ) -> Result<Station, Error> {
     let begin = Instant::now();
     let mut told = false;
+    let mut options = options.clone();
+    // This loop does the waiting, so that it can report the reason.
+    options.join_timeout = Duration::ZERO;
     loop {
         match Station::join(address, options.clone()) {
             Err(error) if is_away(&error) && begin.elapsed() < options.patience => {

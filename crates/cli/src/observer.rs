@@ -38,6 +38,7 @@ impl Target {
         let mut options = Options::default();
         options.observer = true;
         options.snapshot = snapshot;
+        options.join_timeout = std::time::Duration::ZERO;
         options.credentials = self.credentials()?;
         let mut station = Station::join(self.address(), options)?;
         station.latest()?;

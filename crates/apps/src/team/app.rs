@@ -209,6 +209,10 @@ impl<P: TeamProgram> Activity for Seat<P> {
             team.unit_bytes = record.unit_bytes();
             team.patience = PATIENCE;
             team.end_after = Some(END_AFTER);
+            // The coordinator checks the run's fingerprint and announces a resume.
+            team.fingerprint = Some(0);
+            team.announce_resume = false;
+            team.retain = true;
             Ok((program, team))
         })?;
         let ran = work.run_team_to(&team, &program, |tx, report| {

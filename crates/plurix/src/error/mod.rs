@@ -378,9 +378,10 @@ impl From<TeamError> for ErrorKind {
     }
 }
 
+/// Prints the message, because `Debug` is what a user sees when `main` returns the error.
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&self.0, f)
+        fmt::Display::fmt(&self.0, f)
     }
 }
 

@@ -25,11 +25,25 @@ pub enum TeamError {
         wanted: u16,
     },
     /// All its places are taken by stations that live.
-    #[error("all {0} stations of the team are there already")]
+    #[error(
+        "all {0} ranks of the team are held by live stations; start no more than {0}, or use another \
+         team name"
+    )]
     Full(u16),
     /// Its stations have come to the end of the program.
-    #[error("the team has come to its end; choose another name for another team")]
+    #[error("the team has already finished; to run it again, call plurix::team::remove first")]
     Over,
+    /// The named team cannot be removed or run again, because live stations are still in it.
+    #[error("team '{0}' is still in use; wait for its stations to finish, or stop them")]
+    InUse(String),
+    /// The named team has an unfinished run with another
+    /// [fingerprint](crate::team::TeamOptions::fingerprint).
+    #[error(
+        "team '{0}' has an unfinished run with a different program, arguments or input; repeat the \
+         original command to resume it, or start over with another heap or team name, or after \
+         plurix::team::remove (TeamOptions::fingerprint defines what is compared)"
+    )]
+    Changed(String),
     /// Somebody did not come.
     #[error("{0} of the team has not come; are all its stations started?")]
     Absent(Rank),

@@ -92,11 +92,15 @@ impl Transaction<'_> {
         if ptr.is_null() {
             return Err(ErrorKind::Null.into());
         }
-        let align = T::ALIGN;
+        self.free_untyped(offset, bytes, T::ALIGN)
+    }
+
+    /// Frees a value whose type is known only by its size and alignment, in bytes.
+    pub(crate) fn free_untyped(&mut self, offset: u64, bytes: u64, align: usize) -> Result<()> {
         if Allocator::new(self).release(offset, Shape { bytes, align })? {
             Ok(())
         } else {
-            Err(invalid(bytes).into())
+            Err(ErrorKind::InvalidFree { offset, bytes }.into())
         }
     }
 

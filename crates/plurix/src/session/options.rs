@@ -31,6 +31,9 @@ pub struct Options {
     /// A station that has not looked at its socket for this long looks before a transaction, so
     /// that its snapshot is not much older.
     pub freshness: Duration,
+    /// Maximum time for which [`Station::join`](crate::Station::join) retries while no page server
+    /// is listening. It never exceeds `patience`. Default: 10 s. Zero makes a single attempt.
+    pub join_timeout: Duration,
     /// A page server that has been gone this long is given up.
     pub patience: Duration,
     /// A transaction refused because the log is full is tried again this long.
@@ -65,6 +68,7 @@ impl Default for Options {
             credentials: Credentials::default(),
             spin: Duration::from_micros(400),
             freshness: Duration::from_micros(100),
+            join_timeout: Duration::from_secs(10),
             patience: Duration::from_secs(60),
             log_full_patience: Duration::from_secs(30),
             snapshot_tries: 16,

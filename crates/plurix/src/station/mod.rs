@@ -11,11 +11,12 @@ mod waiting;
 use std::fmt;
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use plurix_memory::HeapMemory;
 use plurix_net::{Address, Route};
 use plurix_wire::{ClusterId, CommitNumber, Generation, Incarnation, Snooping, WriteSet};
+use tracing::warn;
 
 use crate::error::{ErrorKind, Result};
 use crate::host::{Attend, Host, Service};
@@ -23,6 +24,10 @@ use crate::session::{Departure, Driver, Interrupt, Options, Shared, System};
 pub(crate) use activities::{Activities, Claim, Known};
 pub use pipeline::Commit;
 use pipeline::Pipeline;
+
+/// Bounds of the exponential back-off between two attempts to join.
+const JOIN_PAUSE_MIN: Duration = Duration::from_millis(1);
+const JOIN_PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// A member of a cluster that runs one transaction at a time. More parallelism is more stations,
 /// as threads or as processes.
@@ -75,12 +80,33 @@ pub struct Statistics {
 }
 
 impl Station {
-    /// Joins the cluster whose page server is at `address`.
+    /// Joins the cluster whose page server is at `address`. Waits for up to
+    /// [`Options::join_timeout`] if the page server is not listening yet.
     ///
     /// # Errors
     /// [`ErrorKind::Connect`] if there is none, [`ErrorKind::Refused`] if it does not want this
     /// station, [`ErrorKind::Reservation`] if this process cannot map the heap.
     pub fn join(address: &Address, options: Options) -> Result<Self> {
+        let timeout = options.join_timeout.min(options.patience);
+        let (start, mut pause) = (Instant::now(), JOIN_PAUSE_MIN);
+        loop {
+            let error = match Self::join_once(address, options.clone()) {
+                Ok(station) => return Ok(station),
+                Err(error) => error,
+            };
+            let is_temporary = matches!(error.kind(), ErrorKind::Connect(why) if why.is_passing());
+            if !is_temporary || start.elapsed() >= timeout {
+                return Err(error);
+            }
+            if pause == JOIN_PAUSE_MIN {
+                warn!(target: "plurix::session", %error, "waiting for the page server");
+            }
+            std::thread::sleep(pause);
+            pause = (pause * 2).min(JOIN_PAUSE_MAX);
+        }
+    }
+
+    fn join_once(address: &Address, options: Options) -> Result<Self> {
         let route = Route::new(address);
         let system = System::new(route.clone(), options.clone());
         let mut station = Self::join_on(Box::new(system), options)?;

@@ -50,9 +50,11 @@
 mod common;
 mod courier;
 mod engine;
+mod fingerprint;
 mod form;
 mod gate;
 mod keeper;
+mod lifecycle;
 mod logging;
 mod membership;
 mod mesh;
@@ -88,6 +90,7 @@ use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 pub use engine::Counts;
+pub use lifecycle::remove;
 use record::REGIONS_MAX;
 pub use recovery_line::LineOptions;
 use region::RegionRecord;
@@ -143,6 +146,10 @@ pub struct Setup<'a, 's> {
     regions: Vec<RegionRecord>,
     /// Pages that regions take without a heap; the first one is nobody's.
     pages: u64,
+    /// Bit `n` is set if region `n` was adopted.
+    adopted: u64,
+    /// The heap block that holds the program's data, once it is allocated.
+    data: Option<lifecycle::Block>,
 }
 
 impl<'a, 's> Setup<'a, 's> {
@@ -164,6 +171,8 @@ impl<'a, 's> Setup<'a, 's> {
             unit_bytes: None,
             regions: Vec::new(),
             pages: 1,
+            adopted: 0,
+            data: None,
         }
     }
 
@@ -237,6 +246,7 @@ impl<'a, 's> Setup<'a, 's> {
         }
         let options = self.admit(options)?;
         let region = RegionRecord::new(memory.offset(), memory.len() as u64, &options);
+        self.adopted |= 1 << self.regions.len();
         self.regions.push(region);
         Ok(())
     }
@@ -307,6 +317,19 @@ pub struct TeamOptions {
     /// Where the heap shall say, now and then, how many phases the team has run, for whoever watches it.
     /// A team that goes back to a recovery line counts from there again.
     pub progress: Option<Ptr<u64>>,
+    /// Identifies the program and its input, and must be the same on all stations. An unfinished
+    /// run with another fingerprint is not resumed: see [`TeamError::Changed`].
+    ///
+    /// If `None`, the default, a run is identified by the executable's contents, its command-line
+    /// arguments and the program's type. Use [`fingerprint_of`](Self::fingerprint_of) if the input
+    /// comes from elsewhere, or if a replacement station has other arguments.
+    pub fingerprint: Option<u64>,
+    /// Print a notice to standard error when this station resumes an unfinished run. Default: on.
+    pub announce_resume: bool,
+    /// Keep the team in the heap after it has finished, until [`remove`] is called. A station that
+    /// arrives late then gets [`TeamError::Over`]. By default the last station to leave removes the
+    /// team, and a station that arrives later starts a new run.
+    pub retain: bool,
 }
 
 impl TeamOptions {
@@ -333,12 +356,23 @@ impl TeamOptions {
             addresses: None,
             on_failure: None,
             progress: None,
+            fingerprint: None,
+            announce_resume: true,
+            retain: false,
         }
     }
 
     /// How many workers all stations have together.
     fn workers_in_all(&self) -> usize {
         usize::from(self.stations) * usize::from(self.workers)
+    }
+
+    /// Sets the [`fingerprint`](Self::fingerprint) to a hash of the `Debug` output of `input`,
+    /// which is usually the program itself.
+    #[must_use]
+    pub fn fingerprint_of(mut self, input: &impl std::fmt::Debug) -> Self {
+        self.fingerprint = Some(fingerprint::of_value(input));
+        self
     }
 
     /// With so many stations.

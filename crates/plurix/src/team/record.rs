@@ -8,8 +8,8 @@ use plurix_wire::{Incarnation, TeamId};
 use zerocopy::FromZeros;
 
 use super::region::RegionRecord;
-use super::{TeamError, TeamOptions};
-use crate::error::{ErrorKind, OrCorrupt as _, Result};
+use super::{TeamError, TeamOptions, lifecycle};
+use crate::error::{OrCorrupt as _, Result};
 use crate::ptr::Ptr;
 use crate::station::Station;
 use crate::transaction::Transaction;
@@ -73,15 +73,18 @@ impl Formation {
 /// Gives this station a place in a team whose stations do not speak with each other.
 pub(super) fn take_place(station: &mut Station, team: &TeamOptions) -> Result<u16> {
     station.latest()?;
-    station.transaction(|tx| {
-        let (record, _, rank, is_in) = find_place(tx, team)?;
-        if !is_in {
-            let mut slot = Slot::new_zeroed();
-            slot.incarnation = tx.incarnation().0;
-            tx.get_mut(record)?.slots[rank] = slot;
-        }
-        Ok(rank as u16)
-    })
+    station.transaction(|tx| claim_rank(tx, team))
+}
+
+/// Gives this station a rank, unless it has one. Its address is published later, by [`enlist`].
+pub(super) fn claim_rank(tx: &mut Transaction<'_>, team: &TeamOptions) -> Result<u16> {
+    let (record, _, rank, is_in) = find_place(tx, team)?;
+    if !is_in {
+        let mut slot = Slot::new_zeroed();
+        slot.incarnation = tx.incarnation().0;
+        tx.get_mut(record)?.slots[rank] = slot;
+    }
+    Ok(rank as u16)
 }
 
 /// Whether a station of a team that was complete has died.
@@ -98,7 +101,9 @@ fn find_place(
     tx: &mut Transaction<'_>,
     team: &TeamOptions,
 ) -> Result<(Ptr<Record>, Vec<u64>, usize, bool)> {
-    let record = find(tx, &team.name, team.stations)?;
+    // Only a finished team is removed.
+    let record = tx.find_root::<Record>(&format!("{PREFIX}{}", team.name))?;
+    let record = record.ok_or(TeamError::Over)?;
     let own = tx.incarnation().0;
     let found = tx.get(record)?;
     if found.size != u64::from(team.stations) {
@@ -111,7 +116,12 @@ fn find_place(
     let slots = &found.slots[..usize::from(team.stations)];
     let lives: Vec<u64> = slots.iter().map(|slot| slot.incarnation).collect();
     let place = lives.iter().position(|life| *life == own);
-    let free = || lives.iter().position(|life| !is_alive(tx, *life));
+    let left = lifecycle::departures(tx, &team.name)?;
+    let free = || {
+        lives
+            .iter()
+            .position(|life| !is_alive(tx, *life) || left.contains(life))
+    };
     let rank = place.or_else(free).ok_or(TeamError::Full(team.stations))?;
     Ok((record, lives, rank, place.is_some()))
 }
@@ -133,7 +143,8 @@ pub(super) fn enlist(
     }
     station.transaction(|tx| {
         let (record, lives, rank, is_in) = find_place(tx, team)?;
-        if !is_in || address_of(&tx.get(record)?.slots[rank])? != *address {
+        let slot = &tx.get(record)?.slots[rank];
+        if !is_in || slot.address_bytes == 0 || address_of(slot)? != *address {
             let mut slot = Slot::new_zeroed();
             slot.incarnation = tx.incarnation().0;
             slot.address_bytes = text.len() as u64;
@@ -150,6 +161,12 @@ pub(super) fn enlist(
             return Ok(None);
         }
         let record_now = tx.get(record)?;
+        if living
+            .iter()
+            .any(|at| record_now.slots[*at].address_bytes == 0)
+        {
+            return Ok(None);
+        }
         let addresses = living.iter().map(|at| address_of(&record_now.slots[*at]));
         let addresses = addresses.collect::<Result<_>>()?;
         let before = living.iter().filter(|at| **at < rank);
@@ -162,24 +179,28 @@ pub(super) fn enlist(
             rank,
             key,
             addresses,
-            team: TeamId(record.offset()),
+            team: lifecycle::id(tx, &team.name)?.or_corrupt("team")?,
         }))
     })
 }
 
-/// The team's record, which the first station makes.
-fn find(tx: &mut Transaction<'_>, name: &str, size: u16) -> Result<Ptr<Record>> {
-    let root = format!("{PREFIX}{name}");
-    match tx.root(&root) {
-        Err(error) if matches!(error.kind(), ErrorKind::NoSuchRoot(_)) => {
-            let mut record = Record::new_zeroed();
-            record.size = u64::from(size);
-            let record = tx.alloc(record)?;
-            tx.set_root(&root, record)?;
-            Ok(record)
-        }
-        found => found,
-    }
+/// Creates the record of a team that has none.
+pub(super) fn create(tx: &mut Transaction<'_>, team: &TeamOptions) -> Result<()> {
+    let mut record = Record::new_zeroed();
+    record.size = u64::from(team.stations);
+    let record = tx.alloc(record)?;
+    tx.set_root(&format!("{PREFIX}{}", team.name), record)
+}
+
+/// The heap offset of a team's record, if the team exists.
+pub(super) fn offset(tx: &Transaction<'_>, name: &str) -> Result<Option<u64>> {
+    let record = tx.find_root::<Record>(&format!("{PREFIX}{name}"))?;
+    Ok(record.map(Ptr::offset))
+}
+
+/// Frees a team's record and name.
+pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
+    lifecycle::free_root::<Record>(tx, &format!("{PREFIX}{name}"))
 }
 
 fn address_of(slot: &Slot) -> Result<Address> {

@@ -15,6 +15,8 @@ use plurix_wire::{PageNumber, Rank};
 use tracing::warn;
 
 use super::engine::{Counts, Engine};
+use super::fingerprint::Fingerprint;
+use super::lifecycle;
 use super::logging::Recorder;
 use super::membership::{Membership, is_loss};
 use super::recovery_line::LineOptions;
@@ -27,7 +29,7 @@ use super::workers::{self, Ran};
 use super::{
     Program, Setup, TeamError, TeamOptions, Turn, Worker, form, record, statistics, transactional,
 };
-use crate::error::{ErrorKind, Result};
+use crate::error::{ErrorKind, OrCorrupt as _, Result};
 use crate::session::Options;
 use crate::station::Station;
 use crate::transaction::Transaction;
@@ -103,6 +105,10 @@ impl Station {
     /// lost, all go back to the newest recovery line, or begin again if there is none, as soon as another
     /// one has taken its place; at once, if they are to [spread](TeamOptions::spread).
     ///
+    /// If the heap holds an unfinished run of the team with the same
+    /// [fingerprint](TeamOptions::fingerprint), the station resumes it and prints a notice. If all
+    /// ranks are taken, it waits for up to [`TeamOptions::patience`] for one to become free.
+    ///
     /// # Errors
     /// [`ErrorKind::Team`] if the team cannot begin or go on; the first error that a worker of this
     /// station answers; as [`transaction`](Self::transaction).
@@ -117,18 +123,26 @@ impl Station {
     /// As [`run_team`](Self::run_team), and leaves in the heap what `finish` writes there: in one
     /// transaction with the end of the team, before any station goes away. So whoever takes the place
     /// of a station that died behind the last barrier, and is told [`TeamError::Over`], knows that
-    /// some station has left its results; and if none has, all run the program again.
+    /// some station has left its results; and if none has, all run the program again. That needs
+    /// [`TeamOptions::retain`]: otherwise a station that arrives after the end starts a new run.
     pub fn run_team_to<P: Program>(
         &mut self,
         team: &TeamOptions,
         program: &P,
         mut finish: impl FnMut(&mut Transaction<'_>, &Report<P::Output>) -> Result<()>,
     ) -> Result<Report<P::Output>> {
+        if team.stations == 0 || team.stations > TEAM_MAX || team.workers == 0 {
+            return Err(TeamError::Size.into());
+        }
+        let fingerprint = Fingerprint::of::<P>(self, team)?;
+        lifecycle::enter(self, team, fingerprint)?;
         let program = Typed::new(program);
         let mut finish = |tx: &mut Transaction<'_>, report: &Report<Kept>| {
             program.show(report, |report| finish(tx, report))
         };
-        let report = self.run_untyped(team, &program, &mut finish)?;
+        let outcome = self.run_untyped(team, &program, &mut finish);
+        lifecycle::leave(self, team, &outcome);
+        let report = outcome?;
         Ok(report.with(program.take(&report.outputs)))
     }
 
@@ -138,9 +152,6 @@ impl Station {
         program: &dyn Untyped,
         finish: &mut Finish<'_>,
     ) -> Result<Report<Kept>> {
-        if team.stations == 0 || team.stations > TEAM_MAX || team.workers == 0 {
-            return Err(TeamError::Size.into());
-        }
         if team.consistency == Some(Consistency::Transactional) {
             return transactional::run(self, team, program, finish);
         }
@@ -375,7 +386,8 @@ pub(super) fn set_up(
         }
         let mut setup = Setup::new(tx, team);
         program.set_up(&mut setup, &data_name(name))?;
-        let regions = setup.regions;
+        let (regions, data, adopted) = (setup.regions, setup.data, setup.adopted);
+        lifecycle::set_up(tx, name, data.or_corrupt("team")?, adopted)?;
         more(tx)?;
         statistics::set_up(tx, name, team.stations, regions.len())?;
         record::set_up(tx, name, &regions)

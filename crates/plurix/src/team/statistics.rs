@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use super::lifecycle::free_root;
 use super::record::{self, PREFIX};
 use super::region::RegionRecord;
 use super::{Consistency, Counts, RegionCounts};
@@ -192,6 +193,12 @@ pub(super) fn set_up(
     }
     let slots = tx.alloc_slice::<RegionCounts>(usize::from(size) * regions)?;
     tx.set_root(&regions_root(name), slots)
+}
+
+/// Frees the statistics of a team.
+pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
+    free_root::<[Slot]>(tx, &root_name(name))?;
+    free_root::<[RegionCounts]>(tx, &regions_root(name))
 }
 
 /// Where a station tells of the regions, if there is room for that.

@@ -23,6 +23,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use plurix_wire::{PAGE_BYTES, PageBytes, PageNumber, Rank};
 
+use super::lifecycle::free_root;
 use super::record::Formation;
 use super::region::RegionRecord;
 use super::stations::Stations;
@@ -128,6 +129,22 @@ pub(super) fn go_back(
         })?;
     }
     Ok(())
+}
+
+/// Frees the before-images of a team, if it has any.
+pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
+    let Some(record) = tx.find_root::<Record>(&root(name))? else {
+        return Ok(());
+    };
+    // A worker that outlived its station fails its next check.
+    tx.get_mut(record)?.formation = 0;
+    let map = tx.get(record)?.images;
+    let images = map.iter(tx)?.map(|entry| entry.map(|(_, image)| *image));
+    for image in images.collect::<Result<Vec<_>>>()? {
+        tx.free(image)?;
+    }
+    map.destroy(tx)?;
+    free_root::<Record>(tx, &root(name))
 }
 
 impl Steps {

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError, RwLock};
 
+use super::lifecycle::Block;
 use super::{Program, Report, Setup, Turn, Worker};
 use crate::error::{OrCorrupt as _, Result};
 use crate::transaction::Transaction;
@@ -79,6 +80,7 @@ impl<P: Program> Untyped for Typed<'_, P> {
         if let Some(tx) = &mut setup.heap {
             let data = tx.alloc(data)?;
             tx.set_root(name, data)?;
+            setup.data = Some(Block::of(data));
         }
         Ok(())
     }

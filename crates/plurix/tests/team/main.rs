@@ -4,6 +4,7 @@
 
 mod adopted;
 mod ladder;
+mod lifecycle;
 mod litmus;
 mod logged;
 mod mixed;

@@ -120,7 +120,8 @@ fn what_workers_do_with_each_other_happens_once() {
 #[test]
 fn what_was_done_for_each_region_is_told() {
     let cluster = Cluster::local(0).unwrap();
-    let options = transactional("told", 2, 1);
+    let mut options = transactional("told", 2, 1);
+    options.retain = true;
     let program = Busy {
         phases: 6,
         deaths: AtomicU64::new(0),

@@ -79,6 +79,7 @@ fn a_team_tells_how_far_it_is_and_leaves_its_results_with_its_end() {
     };
     let mut options = TeamOptions::new("watched").stations(2).workers(2);
     options.progress = Some(progress);
+    options.retain = true;
     let address = cluster.address();
     let mut reports = each(&options, || {
         let mut station = Station::join(address, Options::default()).unwrap();

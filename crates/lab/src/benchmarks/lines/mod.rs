@@ -59,6 +59,9 @@ impl LineStation {
         let every = self.every;
         let mut team = TeamOptions::new(TEAM).stations(STATIONS);
         team.lines = Some(LineOptions::every(every));
+        // The start of a replacement is timed, and should not include hashing the executable.
+        team.fingerprint = Some(0);
+        team.announce_resume = false;
         let (pages, lines) = (self.pages, self.lines);
         match self.kind {
             Kind::Runs | Kind::Scattered => {

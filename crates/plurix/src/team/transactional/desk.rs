@@ -87,6 +87,27 @@ impl Desk {
         })
     }
 
+    /// Frees everything that the progress table points to.
+    pub(super) fn destroy(self, tx: &mut Transaction<'_>) -> Result<()> {
+        // A worker that outlived its station finds that it was replaced.
+        self.sit(tx, 0..self.seats.len(), Incarnation(0))?;
+        tx.free(self.seats)?;
+        for journals in [self.steps, self.brought, self.changes] {
+            for Journal { entries, .. } in tx.get(journals)?.to_vec() {
+                if !entries.is_null() {
+                    for entry in entries.to_vec(tx)? {
+                        tx.free(entry)?;
+                    }
+                    entries.destroy(tx)?;
+                }
+            }
+            tx.free(journals)?;
+        }
+        self.flags.destroy(tx)?;
+        self.counters.destroy(tx)?;
+        tx.free(self.given_up)
+    }
+
     /// Where the seat of a worker is.
     pub(super) fn seat(&self, worker: usize) -> Result<Ptr<Seat>> {
         self.seats.get(worker).or_corrupt("team")

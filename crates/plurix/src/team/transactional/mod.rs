@@ -31,6 +31,7 @@ use std::time::Instant;
 
 use tracing::info;
 
+use super::lifecycle::take_root;
 use super::region::RegionRecord;
 use super::reporter::{Counted, Reporter};
 use super::run::{Finish, data_name, set_up};
@@ -41,6 +42,7 @@ use super::workers::{self, Ran};
 use super::{Report, TeamError, TeamOptions, Turn, Worker, record};
 use crate::error::{Error, ErrorKind, OrCorrupt as _, Result, is_of_station};
 use crate::station::Station;
+use crate::transaction::Transaction;
 use aside::Aside;
 use crew::Crew;
 use desk::Desk;
@@ -142,6 +144,16 @@ fn live(
     })
 }
 
+fn desk_root(name: &str) -> String {
+    format!("desk/{name}")
+}
+
+/// Frees the progress table of a team, if it has one.
+pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
+    let desk = take_root::<Desk>(tx, &desk_root(name))?;
+    desk.map_or(Ok(()), |desk| desk.destroy(tx))
+}
+
 /// Sets the team up, if nobody has, and has the workers of this station run here from now on.
 fn sit_down(
     station: &mut Station,
@@ -149,7 +161,7 @@ fn sit_down(
     program: &dyn Untyped,
     rank: u16,
 ) -> Result<Arc<Crew>> {
-    let root = format!("desk/{}", team.name);
+    let root = desk_root(&team.name);
     let count = team.workers_in_all();
     set_up(station, team, program, &|tx| {
         let desk = Desk::create(tx, count)?;

@@ -1,0 +1,358 @@
+//! The life cycle of one run of a team: admission of stations, their departure, and removal of the
+//! run from the heap.
+//!
+//! ```text
+//!   no record ── first station enters ──► running ── last barrier ──► over
+//!       ▲                                   │ ▲ a station with the same       │
+//!       │                                   └─┘ fingerprint resumes the run   │
+//!       └────────── the last station leaves, or `remove` is called ◄──────────┘
+//! ```
+//!
+//! **Invariants**
+//! 1. A run is removed only while no live station is inside it.
+//! 2. Each run has a [`TeamId`] of its own, so it never finds the checkpoint of an earlier run.
+//! 3. The page server drops the run's pending checkpoint before its regions are freed.
+
+use std::io::Write as _;
+use std::time::{Duration, Instant};
+
+use plurix_net::FOREVER;
+use plurix_wire::message::peer::TEAM_MAX;
+use plurix_wire::{Incarnation, PAGE_BYTES, TeamId};
+use tracing::warn;
+use zerocopy::FromZeros;
+
+use super::fingerprint::Fingerprint;
+use super::record::{self, Formation};
+use super::run::data_name;
+use super::{TeamError, TeamOptions, form, statistics, steps, transactional};
+use crate::error::{ErrorKind, Result, is_of_station};
+use crate::plain::Plain;
+use crate::ptr::{Pointee, Ptr};
+use crate::station::Station;
+use crate::transaction::Transaction;
+
+/// Interval at which a station that waits for admission checks the team again.
+const POLL_PERIOD: Duration = Duration::from_millis(20);
+
+/// What the heap holds about a run, in addition to the team's record.
+#[plurix::plain]
+struct Run {
+    /// Identifies the run's checkpoints at the page server.
+    id: u64,
+    /// The [`Fingerprint::team`] of all stations.
+    fingerprint: u64,
+    /// The [`Fingerprint::process`] of the station that last held each rank.
+    processes: [u64; TEAM_MAX as usize],
+    /// The incarnation that has left each rank, or zero.
+    left: [u64; TEAM_MAX as usize],
+    /// Bit `n` is set if region `n` was adopted, and so is not the team's to free.
+    adopted: u64,
+    /// The block that holds `Program::Data`. Its offset is zero before setup.
+    data: Block,
+}
+
+/// A heap block whose type is unknown to the station that frees it.
+#[plurix::plain]
+pub(super) struct Block {
+    offset: u64,
+    bytes: u64,
+    align: u64,
+}
+
+impl Block {
+    pub(super) fn of<T: Plain>(ptr: Ptr<T>) -> Self {
+        Self {
+            offset: ptr.offset(),
+            bytes: size_of::<T>() as u64,
+            align: align_of::<T>() as u64,
+        }
+    }
+}
+
+/// The result of one attempt to enter a team.
+enum Admission {
+    Entered {
+        resumes: bool,
+    },
+    /// The previous run is over and empty, and must be removed first.
+    Finished(TeamId),
+}
+
+fn root(name: &str) -> String {
+    format!("trun/{name}")
+}
+
+/// The run of team `name`. Teams that an earlier release created have none.
+fn find(tx: &Transaction<'_>, name: &str) -> Result<Option<Ptr<Run>>> {
+    tx.find_root(&root(name))
+}
+
+/// The identifier of the current run of team `name`, if the team exists.
+pub(super) fn id(tx: &Transaction<'_>, name: &str) -> Result<Option<TeamId>> {
+    match find(tx, name)? {
+        Some(run) => Ok(Some(TeamId(tx.get(run)?.id))),
+        None => Ok(record::offset(tx, name)?.map(TeamId)),
+    }
+}
+
+/// Records what setup has allocated, so that [`remove`] can free it.
+pub(super) fn set_up(
+    tx: &mut Transaction<'_>,
+    name: &str,
+    data: Block,
+    adopted: u64,
+) -> Result<()> {
+    if let Some(run) = find(tx, name)? {
+        let run = tx.get_mut(run)?;
+        (run.data, run.adopted) = (data, adopted);
+    }
+    Ok(())
+}
+
+/// Gives `station` a rank in the team, and starts a new run if there is no unfinished one.
+///
+/// Waits for up to [`TeamOptions::patience`] while all ranks are taken: the page server may not yet
+/// have noticed that the predecessor failed, or stations may still be leaving the previous run.
+pub(super) fn enter(
+    station: &mut Station,
+    team: &TeamOptions,
+    fingerprint: Fingerprint,
+) -> Result<()> {
+    let deadline = Instant::now() + team.patience.min(FOREVER);
+    let mut is_reported = false;
+    loop {
+        station.latest()?;
+        let error = match station.transaction(|tx| admit(tx, team, fingerprint)) {
+            Ok(Admission::Entered { resumes }) => {
+                if resumes && team.announce_resume {
+                    // Not a trace event: most programs have no subscriber.
+                    let _ = writeln!(
+                        std::io::stderr(),
+                        "plurix: resuming the unfinished run of team '{}'",
+                        team.name
+                    );
+                }
+                return Ok(());
+            }
+            Ok(Admission::Finished(id)) => {
+                free(station, &team.name, id)?;
+                continue;
+            }
+            Err(error) => error,
+        };
+        let is_temporary = matches!(error.kind(), ErrorKind::Team(why)
+            if matches!(**why, TeamError::Full(_) | TeamError::InUse(_)));
+        if !is_temporary || Instant::now() > deadline {
+            return Err(error);
+        }
+        if !std::mem::replace(&mut is_reported, true) {
+            warn!(target: "plurix::team", team = team.name, %error, "waiting for a free rank");
+        }
+        station.wait_for_news(POLL_PERIOD)?;
+    }
+}
+
+fn admit(
+    tx: &mut Transaction<'_>,
+    team: &TeamOptions,
+    fingerprint: Fingerprint,
+) -> Result<Admission> {
+    let name = &team.name;
+    let Some(stations) = record::stations(tx, name)? else {
+        create(tx, team, fingerprint)?;
+        return admit(tx, team, fingerprint);
+    };
+    if stations.is_over && !team.retain {
+        check_empty(tx, name)?;
+        return Ok(Admission::Finished(id(tx, name)?.unwrap_or_default()));
+    }
+    let is_set_up = record::regions(tx, name)?.is_some();
+    let is_empty = count_inside(tx, name)? == 0;
+    let rank = usize::from(record::claim_rank(tx, team)?);
+    let resumes = is_set_up && stations.lives[rank].is_some();
+    let changed = || TeamError::Changed(name.clone()).into();
+    let Some(run) = find(tx, name)? else {
+        // Without a fingerprint, only a launcher that has checked its own may resume the run.
+        return match team.fingerprint {
+            Some(_) => Ok(Admission::Entered { resumes }),
+            None => Err(changed()),
+        };
+    };
+    let run = tx.get_mut(run)?;
+    if !is_set_up && is_empty {
+        run.fingerprint = fingerprint.team;
+    }
+    // Ranks are handed out in order of arrival, so a station may replace any of the original ones.
+    let is_known = run.processes.contains(&fingerprint.process);
+    if run.fingerprint != fingerprint.team || (resumes && !is_known) {
+        return Err(changed());
+    }
+    if !resumes {
+        run.processes[rank] = fingerprint.process;
+    }
+    run.left[rank] = 0;
+    Ok(Admission::Entered { resumes })
+}
+
+fn create(tx: &mut Transaction<'_>, team: &TeamOptions, fingerprint: Fingerprint) -> Result<()> {
+    record::create(tx, team)?;
+    let mut run = Run::new_zeroed();
+    // Random, because a counter would repeat after the heap was restored from a checkpoint. The
+    // high bit keeps it apart from the heap offsets that earlier releases used.
+    run.id = getrandom::u64().map_err(ErrorKind::system)? | 1 << 63;
+    run.fingerprint = fingerprint.team;
+    let run = tx.alloc(run)?;
+    tx.set_root(&root(&team.name), run)
+}
+
+/// Number of live stations other than this one that have entered the team and not left it.
+fn count_inside(tx: &Transaction<'_>, name: &str) -> Result<usize> {
+    let lives = record::stations(tx, name)?.map_or_else(Vec::new, |team| team.lives);
+    let left = departures(tx, name)?;
+    let is_inside = |life: &Incarnation| {
+        *life != tx.incarnation() && tx.is_alive(*life) && !left.contains(&life.0)
+    };
+    Ok(lives.into_iter().flatten().filter(is_inside).count())
+}
+
+/// The incarnations that have left the team, and whose ranks are therefore free.
+pub(super) fn departures<'t>(tx: &'t Transaction<'_>, name: &str) -> Result<&'t [u64]> {
+    match find(tx, name)? {
+        Some(run) => Ok(&tx.get(run)?.left),
+        None => Ok(&[]),
+    }
+}
+
+fn check_empty(tx: &Transaction<'_>, name: &str) -> Result<()> {
+    match count_inside(tx, name)? {
+        0 => Ok(()),
+        _ => Err(TeamError::InUse(name.to_owned()).into()),
+    }
+}
+
+/// Takes `station` out of the team after it ran to `outcome`. The last station to leave a finished
+/// run removes it, unless the team is retained.
+pub(super) fn leave<T>(station: &mut Station, team: &TeamOptions, outcome: &Result<T>) {
+    // Such a station cannot commit, and leaves the team by leaving the cluster.
+    if matches!(outcome, Err(error) if is_of_station(error.kind())) {
+        return;
+    }
+    // The outcome stands. The next run under this name removes what is left.
+    if let Err(error) = try_leave(station, team) {
+        warn!(target: "plurix::team", team = team.name, %error, "cannot leave the team");
+    }
+}
+
+fn try_leave(station: &mut Station, team: &TeamOptions) -> Result<()> {
+    let name = &team.name;
+    let finished = station.transaction(|tx| {
+        let (Some(stations), Some(run)) = (record::stations(tx, name)?, find(tx, name)?) else {
+            return Ok(None);
+        };
+        let own = tx.incarnation();
+        if let Some(rank) = stations.lives.iter().position(|life| *life == Some(own)) {
+            tx.get_mut(run)?.left[rank] = own.0;
+        }
+        let is_last = stations.is_over && count_inside(tx, name)? == 0;
+        Ok(is_last.then_some(TeamId(tx.get(run)?.id)))
+    })?;
+    match finished {
+        Some(id) if !team.retain => free(station, name, id),
+        _ => Ok(()),
+    }
+}
+
+/// Removes the team `name` from the heap, whether it has finished or not: its name, record,
+/// statistics, checkpoint, and the regions that its setup allocated. Returns whether the team
+/// existed.
+///
+/// Memory that setup [adopted](super::Setup::adopt), or allocated through
+/// [`Setup::transaction`](super::Setup::transaction), remains the caller's. No checkpoint writes to
+/// it after this function returns, so the caller may free it.
+///
+/// A finished team removes itself unless [`TeamOptions::retain`] is set.
+///
+/// # Errors
+/// [`TeamError::InUse`] while a live station is running the team; otherwise as
+/// [`Station::transaction`]. The call can be repeated after any error.
+pub fn remove(station: &mut Station, name: &str) -> Result<bool> {
+    station.latest()?;
+    let id = station.transaction(|tx| {
+        let id = id(tx, name)?;
+        if id.is_some() {
+            check_empty(tx, name)?;
+            record::end(tx, name)?;
+        }
+        Ok(id)
+    })?;
+    let freed = id.map(|id| free(station, name, id)).transpose()?;
+    Ok(freed.is_some())
+}
+
+/// Frees run `id`, which is over and empty, unless another station has freed it.
+fn free(station: &mut Station, name: &str, id: TeamId) -> Result<()> {
+    discard_checkpoints(station, name, id)?;
+    station.transaction(|tx| {
+        if self::id(tx, name)? != Some(id) {
+            return Ok(());
+        }
+        let regions = record::regions(tx, name)?;
+        if regions.is_some() {
+            tx.remove_root(&data_name(name))?;
+        }
+        if let Some(Run { adopted, data, .. }) = take_root::<Run>(tx, &root(name))? {
+            for (index, region) in regions.iter().flatten().enumerate() {
+                if adopted & 1 << index == 0 {
+                    let run = region.run();
+                    let offset = u64::from(run.first.0) * PAGE_BYTES as u64;
+                    tx.free(Ptr::<[[u8; PAGE_BYTES]]>::slice_at(
+                        offset,
+                        run.count.into(),
+                    ))?;
+                }
+            }
+            if data.offset != 0 {
+                tx.free_untyped(data.offset, data.bytes, data.align as usize)?;
+            }
+        }
+        statistics::remove(tx, name)?;
+        steps::remove(tx, name)?;
+        transactional::remove(tx, name)?;
+        record::remove(tx, name)
+    })
+}
+
+/// Makes the page server drop a checkpoint that is still being uploaded, which would otherwise
+/// overwrite the freed regions. Starting a new membership epoch has that effect.
+fn discard_checkpoints(station: &Station, name: &str, id: TeamId) -> Result<()> {
+    let formation = Formation {
+        rank: 0,
+        key: 0,
+        addresses: Vec::new(),
+        team: id,
+    };
+    let client = form::line_client(station, &formation, &TeamOptions::new(name));
+    match client.map(|client| client.ask()) {
+        // The page server starts the epoch even if it has forgotten the team's checkpoint.
+        None | Some(Ok(_) | Err(TeamError::LineLost(_))) => Ok(()),
+        Some(Err(error)) => Err(error.into()),
+    }
+}
+
+/// Removes the root `name` and frees its block, if there is such a root.
+pub(super) fn free_root<T: Pointee + ?Sized>(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
+    if let Some(ptr) = tx.find_root::<T>(name)? {
+        tx.free(ptr)?;
+        tx.remove_root(name)?;
+    }
+    Ok(())
+}
+
+/// Like [`free_root`], and returns the value that the block held.
+pub(super) fn take_root<T: Plain>(tx: &mut Transaction<'_>, name: &str) -> Result<Option<T>> {
+    let ptr = tx.find_root::<T>(name)?;
+    let value = ptr.map(|ptr| tx.get(ptr).copied()).transpose()?;
+    free_root::<T>(tx, name)?;
+    Ok(value)
+}

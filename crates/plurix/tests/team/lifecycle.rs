@@ -1,0 +1,278 @@
+//! The life cycle of a run: resuming it, running it again, and freeing it.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use plurix::net::Address;
+use plurix::team::{
+    self, Consistency, LineOptions, Program, Region, RegionOptions, Setup, TeamError, TeamOptions,
+    Turn, Worker,
+};
+use plurix::{
+    CheckpointStrategy, Cluster, ClusterOptions, Error, ErrorKind, Options, Result, Station,
+};
+
+use crate::{outputs, run_all};
+
+/// Each worker increments a counter of its own, and a shared one, once per phase.
+#[derive(Debug)]
+struct Count {
+    phases: u64,
+    /// The consistency of the shared counter.
+    shared: Consistency,
+    /// The phase in which the program fails.
+    fails_at: Option<u64>,
+}
+
+impl Count {
+    fn to(phases: u64) -> Self {
+        Self {
+            phases,
+            shared: Consistency::Weak,
+            fails_at: None,
+        }
+    }
+}
+
+impl Program for Count {
+    type Data = [Region<u64>; 2];
+    type Output = u64;
+
+    fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Self::Data> {
+        let shared = RegionOptions::default().consistency(self.shared);
+        let own = setup.region(512 * setup.workers())?;
+        Ok([own, setup.region_with(1, &shared)?])
+    }
+
+    fn phase(&self, worker: &mut Worker<'_>, data: &Self::Data, phase: u64) -> Result<Turn<u64>> {
+        let ([own, shared], at) = (*data, worker.index() * 512);
+        if self.fails_at == Some(phase) {
+            return Err(worker.abort("interrupted"));
+        }
+        if phase >= self.phases {
+            return Ok(Turn::Done(worker.read(own, at..at + 1)?[0]));
+        }
+        worker.fetch_add(1, 1)?;
+        worker.atomically(0, |worker| {
+            worker.write(shared, 0..1)?[0] += 1;
+            Ok(())
+        })?;
+        worker.write(own, at..at + 1)?[0] += 1;
+        Ok(Turn::Next)
+    }
+}
+
+/// A team that takes a checkpoint after every phase.
+fn checkpointed(name: &str, stations: u16) -> TeamOptions {
+    let mut team = TeamOptions::new(name).stations(stations);
+    team.lines = Some(LineOptions::every(Duration::ZERO).strategy(CheckpointStrategy::Blocking));
+    team
+}
+
+#[track_caller]
+fn team_error(error: Error) -> TeamError {
+    match error.into_kind() {
+        ErrorKind::Team(error) => *error,
+        other => panic!("{other}"),
+    }
+}
+
+/// Leaves an unfinished run of `Count::to(2000)` with a checkpoint at phase 5.
+fn interrupt(station: &mut Station, team: &TeamOptions) {
+    let program = Count {
+        fails_at: Some(5),
+        ..Count::to(2000)
+    };
+    station.run_team(team, &program).unwrap_err();
+}
+
+#[test]
+fn an_unfinished_run_is_resumed_only_with_the_same_fingerprint() {
+    let cluster = Cluster::local(0).unwrap();
+    let team = |input: u64| checkpointed("count", 1).fingerprint_of(&input);
+    let mut first = cluster.join().unwrap();
+    interrupt(&mut first, &team(8));
+    // The first station is still alive, but has given up its rank.
+    let mut second = cluster.join().unwrap();
+    let error = second.run_team(&team(2), &Count::to(2)).unwrap_err();
+    assert!(matches!(team_error(error), TeamError::Changed(_)));
+    let report = second.run_team(&team(8), &Count::to(8)).unwrap();
+    assert_eq!((report.first_phase, report.outputs), (5, vec![8]));
+}
+
+#[test]
+fn a_removed_run_is_not_resumed() {
+    let mut cluster = Cluster::local(1).unwrap();
+    let (station, team) = (&mut cluster.stations()[0], checkpointed("count", 1));
+    interrupt(station, &team);
+    assert!(team::remove(station, "count").unwrap());
+    assert!(!team::remove(station, "count").unwrap());
+    let report = station.run_team(&team, &Count::to(2)).unwrap();
+    assert_eq!((report.first_phase, report.outputs), (0, vec![2]));
+}
+
+/// Run by the next test as a process of its own, with the input as a command-line argument.
+#[test]
+fn child_process() {
+    let Ok(address) = std::env::var("COUNT_ADDRESS") else {
+        return;
+    };
+    let phases = std::env::args().next_back().unwrap().parse().unwrap();
+    let program = Count {
+        fails_at: std::env::var("COUNT_FAILS").is_ok().then_some(5),
+        ..Count::to(phases)
+    };
+    let (address, team) = (address.parse().unwrap(), checkpointed("count", 1));
+    let report = team::run(&address, Options::default(), &team, &program).unwrap();
+    assert_eq!(report.outputs, [phases]);
+}
+
+#[test]
+fn by_default_changed_arguments_are_detected_and_a_resume_is_announced() {
+    let cluster = Cluster::local(0).unwrap();
+    let run = |phases: &str, environment: &[(&str, &str)]| {
+        let output = std::process::Command::new(std::env::current_exe().unwrap())
+            .args(["--exact", "--nocapture", "lifecycle::child_process", phases])
+            .env("COUNT_ADDRESS", cluster.address().to_string())
+            .envs(environment.iter().copied())
+            .output()
+            .unwrap();
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        (output.status.success(), stderr)
+    };
+    assert!(!run("20", &[("COUNT_FAILS", "1")]).0);
+    let (succeeded, stderr) = run("2", &[]);
+    assert!(
+        !succeeded && stderr.contains("different program"),
+        "{stderr}"
+    );
+    let (succeeded, stderr) = run("20", &[]);
+    assert!(succeeded && stderr.contains("resuming"), "{stderr}");
+    let (succeeded, stderr) = run("2", &[]);
+    assert!(succeeded && !stderr.contains("resuming"), "{stderr}");
+}
+
+#[test]
+fn finished_teams_run_again_and_free_all_their_memory() {
+    use Consistency::{Sequential, Transactional, Weak};
+    let cluster = Cluster::local(0).unwrap();
+    let mut observer = cluster.join().unwrap();
+    let mut in_use = || {
+        observer.latest().unwrap();
+        observer.check_heap().unwrap();
+        let usage = observer.usage().unwrap();
+        (usage.blocks, observer.roots().unwrap())
+    };
+    let before = in_use();
+    let models = [
+        (None, Weak),
+        (Some(Sequential), Weak),
+        (Some(Transactional), Weak),
+        (None, Transactional),
+    ];
+    for (consistency, shared) in models {
+        let mut team = checkpointed("again", 2);
+        team.consistency = consistency;
+        for phases in [4, 2] {
+            let program = Count {
+                shared,
+                ..Count::to(phases)
+            };
+            assert_eq!(outputs(cluster.address(), &team, &program), [phases; 2]);
+            assert_eq!(in_use(), before, "{consistency:?}, {shared}");
+        }
+    }
+}
+
+#[test]
+fn the_same_stations_run_a_team_many_times_in_a_row() {
+    let cluster = Cluster::local(0).unwrap();
+    let mut team = TeamOptions::new("loop").stations(2);
+    team.lines = Some(LineOptions::every(Duration::ZERO));
+    let address = cluster.address();
+    crate::each(&team, || {
+        let mut station = Station::join(address, Options::default()).unwrap();
+        for phases in (1..4).cycle().take(20) {
+            let report = station.run_team(&team, &Count::to(phases)).unwrap();
+            assert_eq!(report.outputs, [phases]);
+        }
+    });
+}
+
+#[test]
+fn a_retained_team_stays_until_it_is_removed() {
+    let cluster = Cluster::local(0).unwrap();
+    let mut team = TeamOptions::new("retained");
+    team.retain = true;
+    let run = || run_all(cluster.address(), &team, &Count::to(1)).remove(0);
+    run().unwrap();
+    assert!(matches!(team_error(run().unwrap_err()), TeamError::Over));
+    assert!(team::remove(&mut cluster.join().unwrap(), "retained").unwrap());
+    run().unwrap();
+}
+
+/// Stays in its only phase until the state is 2, and fails the first time.
+struct Gated(AtomicU64);
+
+impl Program for Gated {
+    type Data = u64;
+    type Output = ();
+
+    fn setup(&self, _: &mut Setup<'_, '_>) -> Result<u64> {
+        Ok(0)
+    }
+
+    fn phase(&self, worker: &mut Worker<'_>, _: &u64, _: u64) -> Result<Turn<()>> {
+        if self.0.fetch_max(1, Ordering::SeqCst) > 0 {
+            return Ok(Turn::Done(()));
+        }
+        while self.0.load(Ordering::SeqCst) < 2 {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        Err(worker.abort("failed"))
+    }
+}
+
+#[test]
+fn a_replacement_waits_for_the_rank_of_its_predecessor() {
+    let cluster = Cluster::local(0).unwrap();
+    let (team, program) = (TeamOptions::new("gated"), Gated(AtomicU64::new(0)));
+    let address = cluster.address();
+    let run = |team: &TeamOptions| team::run(address, Options::default(), team, &program);
+    std::thread::scope(|scope| {
+        scope.spawn(|| run(&team).unwrap_err());
+        while program.0.load(Ordering::SeqCst) == 0 {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        let replacement = scope.spawn(|| run(&team));
+        let mut impatient = team.clone();
+        impatient.patience = Duration::from_millis(100);
+        let refused = run(&impatient);
+        let removed = team::remove(&mut cluster.join().unwrap(), "gated");
+        program.0.store(2, Ordering::SeqCst);
+        assert!(matches!(
+            team_error(refused.unwrap_err()),
+            TeamError::Full(1)
+        ));
+        assert!(matches!(
+            team_error(removed.unwrap_err()),
+            TeamError::InUse(_)
+        ));
+        replacement.join().unwrap().unwrap();
+    });
+}
+
+#[test]
+fn join_waits_for_a_page_server_that_is_not_listening_yet() {
+    let dir = tempfile::tempdir().unwrap();
+    let address = Address::in_directory(dir.path());
+    let mut options = Options::default();
+    options.join_timeout = Duration::ZERO;
+    let error = Station::join(&address, options.clone()).unwrap_err();
+    assert_eq!(format!("{error:?}"), error.to_string());
+    options.join_timeout = Duration::from_secs(60);
+    let station = std::thread::spawn(move || Station::join(&address, options));
+    std::thread::sleep(Duration::from_millis(100));
+    let _cluster = Cluster::start(ClusterOptions::new(0).in_dir(dir.path())).unwrap();
+    station.join().unwrap().unwrap();
+}
