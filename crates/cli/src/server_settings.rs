@@ -253,6 +253,11 @@ impl ServerSettings {
         Some(options)
     }
 
+    /// Time without a response after which a member is declared failed.
+    pub(crate) fn failure_timeout(&self) -> Duration {
+        self.silence
+    }
+
     /// Whether checkpoints shall be taken more often than by default.
     pub(crate) fn is_hasty(&self) -> bool {
         matches!(self.every, Every::Time(every) if every < EVERY_DEFAULT)

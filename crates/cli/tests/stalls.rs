@@ -5,7 +5,7 @@ use plurix_apps::wordcount::{self, Wordcount};
 use rustix::process::Signal;
 
 use crate::common::program::Program;
-use crate::common::{Member, file, json, members_of, stations, wait_for, wait_until};
+use crate::common::{Member, file, json, members_of, plurix, stations, wait_for, wait_until};
 
 #[test]
 fn a_station_that_was_stopped_too_long_rejoins() {
@@ -101,4 +101,27 @@ fn a_station_that_was_stopped_for_half_a_minute_works_again() {
         (server.end_by(Signal::TERM).0, stopped.end().0),
         (Some(0), Some(0))
     );
+}
+
+#[test]
+fn a_run_replaces_a_stopped_station_and_a_stopped_page_server() {
+    let mut command = plurix("run bank --stations 2 --seconds 60 --silence 500ms");
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let mut run = command.stderr(log.reopen().unwrap()).spawn().unwrap();
+    let supervisor = rustix::process::Pid::from_child(&run);
+    let has_logged = |text: &str| std::fs::read_to_string(&log).unwrap().contains(text);
+    wait_until("progress", || has_logged("commits/s"));
+    for (argument, name) in [("--station=2", "station 2"), ("page-server", "page server")] {
+        let find = || {
+            let members = members_of(supervisor);
+            Some(members.iter().find(|it| it.1.contains(argument))?.0)
+        };
+        let stopped = wait_for(name, find);
+        rustix::process::kill_process(stopped, Signal::STOP).unwrap();
+        wait_until("a new process", || find().is_some_and(|it| it != stopped));
+        wait_until("its return", || has_logged(&format!("{name} is back")));
+    }
+    rustix::process::kill_process(supervisor, Signal::TERM).unwrap();
+    assert_eq!(run.wait().unwrap().code(), Some(130));
+    assert_eq!(members_of(supervisor), []);
 }

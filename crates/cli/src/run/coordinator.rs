@@ -2,7 +2,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::Sender;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use plurix::net::Address;
 use plurix_apps::{App, AppError, Report};
@@ -12,8 +12,6 @@ use crate::join::{is_lost_session, is_shutdown, join};
 
 /// It looks this often how far the program is.
 const LOOK_PERIOD: Duration = Duration::from_millis(20);
-/// It asks the leader this often how it stands.
-const STATUS_PERIOD: Duration = Duration::from_secs(1);
 /// So many lives it has at most; each ends with a session that was lost.
 const LIVES_MAX: u32 = 100;
 
@@ -60,17 +58,12 @@ impl Coordinator {
         plurix_apps::register_all(&mut station);
         self.app.setup(&mut station)?;
         self.tell(CoordinatorEvent::SetUp(station.snapshot().0));
-        let mut asked = Instant::now();
         loop {
             let progress = self.app.progress(&mut station)?;
             let commit = station.snapshot().0;
             self.tell(CoordinatorEvent::Progress { progress, commit });
             if progress.is_finished() {
                 break;
-            }
-            if asked.elapsed() >= STATUS_PERIOD {
-                asked = Instant::now();
-                self.ask_status();
             }
             // News alone would wake it for every commit, at the workers' cost.
             std::thread::sleep(LOOK_PERIOD);

@@ -68,7 +68,7 @@ impl Supervisor {
                 Ok(Event::Coordinator(CoordinatorEvent::Finished(_))) => {
                     self.is_coordinated = false;
                 }
-                Ok(Event::Coordinator(_) | Event::Probe { .. }) => {}
+                Ok(Event::Coordinator(_) | Event::Probe { .. } | Event::ProbeFailed(_)) => {}
                 Ok(Event::Process {
                     who,
                     life,

@@ -23,6 +23,8 @@ pub(super) enum Event {
         at: Instant,
         status: Box<Status>,
     },
+    /// A status request failed for this reason.
+    ProbeFailed(String),
     /// SIGINT or SIGTERM.
     Stop,
 }

@@ -1,87 +1,44 @@
-//! The members of a run: each is a place that one process after the other takes.
-//!
-//! ```text
-//!            start            says that it is ready
-//!   (empty) ───────► starting ─────────────────────► member
-//!      ▲                │ ends                          │ ends, is killed, crashes
-//!      └────────────────┴───────────────────────────────┘
-//! ```
+//! How the supervisor starts the members of a run, and handles their messages and exits.
 
 use std::ffi::OsString;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{anyhow, bail};
 use plurix::net::Address;
 use serde_json::{Map, Value};
 
 use super::event::ProcessEvent;
-use super::kills::Doing;
 use super::plan::Who;
-use super::process::{Process, cause};
+use super::process::Process;
+use super::slot::Exited;
 use super::supervisor::Supervisor;
 use super::tally::Death;
 use crate::member_events::{MemberEvent, MemberLine};
 use crate::ready::Ready;
 use crate::units::show_duration;
 
-/// A process that ends sooner after its start died quickly.
-const QUICK: Duration = Duration::from_secs(2);
-/// So many quick deaths in a row are a crash loop, if the process says that it has failed, or was never ready.
-const QUICK_FAILURES_MAX: u32 = 5;
-/// And so many others: what it was at work on may have killed it, which is given up after a few deaths.
-const QUICK_DEATHS_MAX: u32 = 50;
-
-/// One member's place: its processes, one after the other.
-#[derive(Debug, Default)]
-pub(super) struct Slot {
-    pub(super) process: Option<Process>,
-    lives: u32,
-    /// It was killed on purpose.
-    pub(super) is_killed: bool,
-    /// The next process of this place is killed so long after its start.
-    pub(super) again_after: Option<Duration>,
-    /// The present process has said that it is ready.
-    is_ready: bool,
-    quick_deaths: u32,
-    last_line: String,
-    /// What it has not come back from yet: when, and which of the tally.
-    death: Option<(Instant, usize)>,
-}
-
-impl Slot {
-    /// What the present process does, that of `who`.
-    pub(super) fn doing(&self, who: Who, leads: bool) -> Doing {
-        match (self.is_ready, who) {
-            (true, Who::Server(_)) if leads => Doing::Leading,
-            (true, Who::Server(_)) => Doing::Following,
-            (true, Who::Station(_)) => Doing::Working,
-            (false, _) if self.lives > 1 => Doing::Recovering,
-            (false, _) => Doing::Starting,
-        }
-    }
-}
-
 impl Supervisor {
     /// Starts a process for `who`.
     pub(super) fn launch(&mut self, who: Who) -> anyhow::Result<()> {
         let arguments = self.arguments(who)?;
         let slot = self.slots.entry(who).or_default();
-        slot.lives += 1;
-        (slot.is_killed, slot.is_ready) = (false, false);
-        slot.last_line.clear();
-        let events = self.events.clone();
-        let process = Process::start(who, slot.lives, &self.program, &arguments, events);
-        let program = self.program.display();
-        let process =
-            process.map_err(|error| anyhow!("cannot start {program} for {who}: {error}"))?;
+        let process = slot.start(who, &self.program, &arguments, &self.events)?;
+        let (pid, started) = (process.pid(), process.started);
         if slot.lives == 1 {
-            self.record.started(who, process.pid(), process.started);
+            self.record.started(who, pid, started);
         }
         if let Some(after) = slot.again_after.take() {
-            self.successors.push((process.started + after, who));
+            self.successors.push((started + after, who));
         }
-        slot.process = Some(process);
         Ok(())
+    }
+
+    /// Restarts the members whose back-off has expired.
+    pub(super) fn restart_due(&mut self) -> anyhow::Result<()> {
+        let now = Instant::now();
+        let due = self.slots.iter().filter(|(_, it)| it.is_restart_due(now));
+        let due: Vec<_> = due.map(|(who, _)| *who).collect();
+        due.into_iter().try_for_each(|who| self.launch(who))
     }
 
     fn arguments(&self, who: Who) -> anyhow::Result<Vec<OsString>> {
@@ -139,35 +96,35 @@ impl Supervisor {
         at: Instant,
         what: ProcessEvent,
     ) -> anyhow::Result<()> {
-        let slot = self.slots.entry(who).or_default();
-        if slot
-            .process
-            .as_ref()
-            .is_none_or(|process| process.life != life)
-        {
+        if !self.slots.entry(who).or_default().runs(life) {
             return Ok(());
         }
         match what {
             ProcessEvent::Ended => self.died(who, at)?,
-            ProcessEvent::Line(line) => match serde_json::from_str(&line) {
-                Ok(MemberLine::Ready(ready)) => self.ready(who, at, ready),
-                Ok(MemberLine::Event(event)) => {
-                    self.record.told(who, &event);
-                    if event.begins_to_lead() {
-                        self.leader = Some(who);
-                    }
-                    self.tally.checkpoints.told(&event);
-                    if let MemberEvent::Notice { text, .. } = event {
-                        self.said(who, text);
-                    }
-                }
-                Err(_) => match serde_json::from_str::<Map<String, Value>>(&line) {
-                    Ok(logged) => self.view.logged(who, logged),
-                    Err(_) => self.said(who, line),
-                },
-            },
+            ProcessEvent::Line(line) => self.member_line(who, at, line),
         }
         Ok(())
+    }
+
+    /// Handles a line of a member's output.
+    pub(super) fn member_line(&mut self, who: Who, at: Instant, line: String) {
+        match serde_json::from_str(&line) {
+            Ok(MemberLine::Ready(ready)) => self.ready(who, at, ready),
+            Ok(MemberLine::Event(event)) => {
+                self.record.told(who, &event);
+                if event.begins_to_lead() {
+                    self.leader = Some(who);
+                }
+                self.tally.checkpoints.told(&event);
+                if let MemberEvent::Notice { text, .. } = event {
+                    self.said(who, text);
+                }
+            }
+            Err(_) => match serde_json::from_str::<Map<String, Value>>(&line) {
+                Ok(logged) => self.view.logged(who, logged),
+                Err(_) => self.said(who, line),
+            },
+        }
     }
 
     /// A process has said something that is for people.
@@ -178,55 +135,41 @@ impl Supervisor {
 
     /// A process has ended: records it and starts its successor, unless others take its work over.
     fn died(&mut self, who: Who, at: Instant) -> anyhow::Result<()> {
-        let since = self.since_set_up(at);
         let slot = self.slots.entry(who).or_default();
-        let Some(process) = slot.process.take() else {
+        let Some(Exited { pid, cause, reason }) = slot.exited(who, at)? else {
             return Ok(());
         };
-        let (lived, pid) = (at.duration_since(process.started), process.pid());
-        let status = process.wait()?;
-        let cause = cause(status);
-        let is_quick = lived < QUICK && !slot.is_killed;
-        slot.quick_deaths = if is_quick { slot.quick_deaths + 1 } else { 0 };
-        let last = slot
-            .last_line
-            .strip_prefix("error: ")
-            .unwrap_or(&slot.last_line);
-        let said = if last.is_empty() { &cause } else { last };
         if who.is_server() && self.server.is_none() {
-            bail!("{said}");
+            bail!("{reason}");
         }
-        if status.code() == Some(crate::HOPELESS.into()) {
-            bail!("{who}: {said}");
+        self.record.died(who, pid, &cause, slot.is_killed, at);
+        self.count_death(who, at, &cause);
+        self.lose_disk(who);
+        if self.options.spread && !who.is_server() && self.has_station() {
+            self.slots.entry(who).or_default().restart_at = None;
         }
-        let has_failed = !slot.is_ready || slot.last_line.starts_with("error: ");
-        let most = match has_failed {
-            true => QUICK_FAILURES_MAX,
-            false => QUICK_DEATHS_MAX,
-        };
-        if slot.quick_deaths >= most {
-            let deaths = slot.quick_deaths;
-            bail!("{who} died {deaths} times soon after its start; the last time: {said}");
-        }
+        self.restart_due()
+    }
+
+    /// Announces the death of a member, and adds it to the summary.
+    pub(super) fn count_death(&mut self, who: Who, at: Instant, cause: &str) {
+        let since = self.since_set_up(at);
+        let slot = self.slots.entry(who).or_default();
         // One that died again before it was back is still away since the first time.
         if slot.death.is_none() {
             slot.death = Some((at, self.tally.deaths.len()));
             self.tally.deaths.push(Death {
                 who,
                 at_s: since.map(|since| since.as_secs_f64()),
-                cause: cause.clone(),
+                cause: cause.to_owned(),
                 back_after_ms: None,
                 incarnation: None,
             });
         }
-        self.record.died(who, pid, &cause, slot.is_killed, at);
         let when = since.map_or("before the program was set up".to_owned(), |since| {
             format!("at {:.2} s", since.as_secs_f64())
         });
         self.view.line(format_args!("{who} died ({cause}) {when}"));
-        self.lose_disk(who);
-        let is_missed = !self.options.spread || who.is_server() || !self.has_station();
-        if is_missed { self.launch(who) } else { Ok(()) }
     }
 
     /// Whether some station has a process.
@@ -242,7 +185,7 @@ impl Supervisor {
         };
         let servers = self.slots.iter().filter(|(who, _)| who.is_server());
         let are_others_there =
-            servers.filter(|(_, slot)| slot.is_ready).count() as u32 >= self.options.page_servers;
+            servers.filter(|(_, slot)| slot.is_ready()).count() as u32 >= self.options.page_servers;
         if self.has_lost_disk || !are_others_there {
             return;
         }
@@ -282,7 +225,7 @@ impl Supervisor {
             }
         };
         let slot = self.slots.entry(who).or_default();
-        slot.is_ready = true;
+        slot.ready_at = Some(at);
         let death = slot.death.take();
         let pid = slot.process.as_ref().map(Process::pid);
         self.record.ready(who, pid, &ready, at);
@@ -305,7 +248,7 @@ impl Supervisor {
                 self.leader = Some(who);
             }
             let slots = self.slots.iter();
-            let servers = slots.filter(|(who, slot)| who.is_server() && slot.is_ready);
+            let servers = slots.filter(|(who, slot)| who.is_server() && slot.is_ready());
             if self.server.is_none() {
                 self.view.line(&server);
                 if servers.count() < self.options.page_servers as usize {

@@ -4,7 +4,7 @@
 //!   main thread: supervisor               events              threads
 //!     starts and restarts processes  ◄──────────────  one a process: its lines, its end
 //!     kills by plan and at random    ◄──────────────  coordinator: set up, progress, finish
-//!     keeps time, and the timeline   ◄──────────────  probe: how kills heal
+//!     keeps time, and the timeline   ◄──────────────  probe: the cluster's status
 //!     shows progress and summary     ◄──────────────  signals
 //! ```
 //!
@@ -14,6 +14,7 @@
 mod chaos;
 mod chaos_report;
 mod checkpoints;
+mod clock;
 mod coordinator;
 mod ending;
 mod event;
@@ -25,6 +26,8 @@ mod probe;
 mod process;
 mod progress;
 mod record;
+mod slot;
+mod stall;
 mod striking;
 mod summary;
 mod supervisor;

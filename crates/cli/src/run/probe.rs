@@ -1,6 +1,6 @@
-//! Asks the leader how it stands while something heals, so that a report can say when the first
-//! commit came. It is no member: a question is a connection of its own, which needs nothing of what
-//! is broken, and changes nothing in the heap.
+//! Polls the leader's status. The supervisor learns from it which stations the cluster has declared
+//! failed, why a run stalls, and when commits resume after a kill. The probe is not a member: each
+//! request uses a new connection and changes nothing in the heap.
 
 use std::io;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use std::sync::mpsc::Sender;
 use std::thread::{JoinHandle, park_timeout, sleep};
 use std::time::{Duration, Instant};
 
+use plurix::Status;
 use plurix::net::{Address, Credentials};
 
 use super::event::Event;
@@ -16,8 +17,8 @@ use super::event::Event;
 /// The pause between two questions while something heals, which is how exactly the first commit is
 /// known. A question takes the leader a tenth of that.
 pub(super) const PAUSE: Duration = Duration::from_millis(1);
-/// The pause at other times.
-const PAUSE_AT_REST: Duration = Duration::from_millis(100);
+/// Interval between requests to a page server on this machine.
+pub(super) const LOCAL_PERIOD: Duration = Duration::from_millis(100);
 
 const AT_REST: u8 = 0;
 const EAGER: u8 = 1;
@@ -31,16 +32,18 @@ pub(super) struct Probe {
 }
 
 impl Probe {
+    /// Starts a thread that requests the status every `period`.
     pub(super) fn spawn(
         address: Address,
         credentials: Credentials,
+        period: Duration,
         events: Sender<Event>,
     ) -> io::Result<Self> {
         let mood = Arc::new(AtomicU8::new(AT_REST));
         let of_thread = Arc::clone(&mood);
         let thread = std::thread::Builder::new()
             .name("plurix-probe".to_owned())
-            .spawn(move || ask(&address, &credentials, &events, &of_thread))?;
+            .spawn(move || ask(address, &credentials, period, &events, &of_thread))?;
         Ok(Self { mood, thread })
     }
 
@@ -59,21 +62,47 @@ impl Probe {
     }
 }
 
-fn ask(address: &Address, credentials: &Credentials, events: &Sender<Event>, mood: &AtomicU8) {
+fn ask(
+    mut address: Address,
+    credentials: &Credentials,
+    period: Duration,
+    events: &Sender<Event>,
+    mood: &AtomicU8,
+) {
     loop {
         let asked = Instant::now();
-        // A leader that is away is asked again.
-        if let Ok(status) = plurix::status(address, credentials) {
-            let at = Instant::now();
-            let status = Box::new(status);
-            if events.send(Event::Probe { asked, at, status }).is_err() {
-                return;
+        let event = match plurix::status(&address, credentials) {
+            Ok(status) => {
+                address = leader_first(address, &status);
+                let (at, status) = (Instant::now(), Box::new(status));
+                Event::Probe { asked, at, status }
             }
+            Err(error) => Event::ProbeFailed(error.to_string()),
+        };
+        if events.send(event).is_err() {
+            return;
         }
         match mood.load(Ordering::Relaxed) {
             OVER => return,
             EAGER => sleep(PAUSE),
-            _ => park_timeout(PAUSE_AT_REST),
+            _ => park_timeout(period),
         }
     }
+}
+
+/// Orders the page servers so that a new connection does not first time out on a failed one.
+pub(super) fn leader_first(address: Address, status: &Status) -> Address {
+    let Address::Any(mut servers) = address else {
+        return address;
+    };
+    servers.sort_by_cached_key(|server| {
+        let address = server.to_string();
+        let known = status.servers.iter().find(|it| it.address == address);
+        match known.map(|it| it.role.as_str()) {
+            Some("leader") => 0,
+            Some("lost") => 2,
+            _ => 1,
+        }
+    });
+    Address::Any(servers)
 }

@@ -66,6 +66,15 @@ impl Process {
         Some(line.trim_end_matches("kB").trim().parse::<u64>().ok()? << 10)
     }
 
+    /// Whether a signal such as SIGSTOP has stopped the process. A debugger's stop does not count.
+    pub(super) fn is_stopped(&self) -> bool {
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid()));
+        stat.is_ok_and(|stat| {
+            let after_name = stat.rsplit_once(") ");
+            after_name.is_some_and(|(_, fields)| fields.starts_with('T'))
+        })
+    }
+
     /// Sends a signal. The process cannot be mistaken for another: it has not been waited for.
     pub(super) fn signal(&self, signal: Signal) {
         // One that has ended just now needs no signal.

@@ -18,15 +18,17 @@ use plurix_apps::{App, AppError, Progress, Report};
 
 use super::Options;
 use super::chaos::Chaos;
+use super::clock::ActiveClock;
 use super::coordinator::Coordinator;
 use super::event::{CoordinatorEvent, Event};
 use super::kills::Kills;
-use super::members::Slot;
 use super::place::Place;
 use super::plan::{Plan, Who};
-use super::probe::Probe;
+use super::probe::{LOCAL_PERIOD, Probe};
 use super::progress::View;
 use super::record::Record;
+use super::slot::{self, Slot};
+use super::stall::Stall;
 use super::summary::{Memory, Summary};
 use super::tally::Tally;
 use crate::ready::ServerReady;
@@ -55,8 +57,12 @@ pub(super) struct Supervisor {
     pub(super) kills: Kills,
     /// Whose successors are killed, too, and when.
     pub(super) successors: Vec<(Instant, Who)>,
-    /// Asks how kills heal; there if there is chaos.
+    /// Polls the cluster's status once the page servers are ready.
     pub(super) probe: Option<Probe>,
+    stall: Stall,
+    pub(super) active: ActiveClock,
+    /// When [`watch`](Self::watch) is next due, on the `active` clock.
+    watch_at: Duration,
     pub(super) record: Record,
     pub(super) view: View,
     pub(super) tally: Tally,
@@ -105,6 +111,10 @@ impl Supervisor {
             kills: Kills::default(),
             successors: Vec::new(),
             probe: None,
+            // With --spread, stations that died are not expected back.
+            stall: Stall::new(if options.spread { 0 } else { options.stations }),
+            active: ActiveClock::new(),
+            watch_at: Duration::ZERO,
             record: Record::new(timeline),
             view: View::new(options.quiet),
             credentials: options.settings.credentials()?,
@@ -193,7 +203,12 @@ impl Supervisor {
                     self.tally.status(&status);
                     self.kills.status(asked, at, &status);
                     self.saw_commit(at, status.commit);
+                    for message in slot::kill_dropped(&mut self.slots, asked, &status) {
+                        self.view.line(message);
+                    }
+                    self.stall.saw_status(self.active.now(), *status);
                 }
+                Some(Event::ProbeFailed(error)) => self.stall.saw_error(error),
                 Some(Event::Process {
                     who,
                     life,
@@ -207,7 +222,9 @@ impl Supervisor {
             {
                 self.launch_others(app)?;
             }
+            self.restart_due()?;
             self.kill_due();
+            self.watch();
             self.show();
             self.check_timeout()?;
         }
@@ -230,10 +247,34 @@ impl Supervisor {
         self.is_coordinated = true;
         if let Some(chaos) = &self.chaos {
             self.view.line(format_args!("chaos of seed {}", chaos.seed));
-            let (address, events) = (self.join_address()?, self.events.clone());
-            self.probe = Some(Probe::spawn(address, self.credentials.clone(), events)?);
         }
+        let (address, credentials) = (self.join_address()?, self.credentials.clone());
+        let probe = Probe::spawn(address, credentials, LOCAL_PERIOD, self.events.clone());
+        self.probe = Some(probe?);
         Ok(())
+    }
+
+    /// Replaces stopped processes, and reports a run that makes no progress.
+    fn watch(&mut self) {
+        let now = self.active.now();
+        if now < self.watch_at {
+            return;
+        }
+        self.watch_at = now + TICK;
+        let timeout = self.options.settings.failure_timeout();
+        for message in slot::kill_stopped(&mut self.slots, now, timeout) {
+            self.view.line(message);
+        }
+        // The coordinator's final check is local work that waits for nothing.
+        if self.clock.worked.is_some() {
+            return;
+        }
+        let done = self.progress.map_or(0, |progress| progress.done);
+        match self.stall.check(now, (done, self.commit)) {
+            Some(report) if report.is_fault => self.view.warning(report.text),
+            Some(report) => self.view.line(report.text),
+            None => {}
+        }
     }
 
     fn coordinator_event(&mut self, event: CoordinatorEvent) {
@@ -291,7 +332,9 @@ impl Supervisor {
         let kill = self.next_kill(now);
         let timeout = self.options.timeout;
         let timeout = timeout.map(|limit| limit.saturating_sub(self.clock.begun.elapsed()));
-        [kill, timeout]
+        let restart = self.slots.values().filter_map(|slot| slot.restart_at).min();
+        let restart = restart.map(|at| at.saturating_duration_since(now));
+        [kill, timeout, restart]
             .into_iter()
             .flatten()
             .fold(TICK, Duration::min)

@@ -1,0 +1,127 @@
+//! Reports what a run that makes no progress is waiting for.
+
+use std::time::Duration;
+
+use plurix::Status;
+
+use crate::units::show_duration;
+
+/// Time without progress before the first report. The interval doubles after each report.
+const REPORT_AFTER: Duration = Duration::from_secs(7);
+/// A status that is older than this no longer shows that there is a leader.
+const STATUS_AGE_MAX: Duration = Duration::from_secs(4);
+
+/// Tracks progress and the cluster's status. Times are those of an
+/// [`ActiveClock`](super::clock::ActiveClock).
+#[derive(Debug)]
+pub(super) struct Stall {
+    /// Number of stations that the run needs.
+    stations: u32,
+    /// Finished units and newest commit at `since`.
+    progress: (u64, u64),
+    since: Duration,
+    /// Length of the stall at which the next report is due.
+    report_after: Duration,
+    /// The newest status, and when it arrived.
+    status: Option<(Duration, Status)>,
+    /// Why the latest status request failed.
+    error: Option<String>,
+}
+
+/// What a stalled run is waiting for.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct StallReport {
+    pub(super) text: String,
+    /// `false` if the cluster is healthy, so the program may just be computing.
+    pub(super) is_fault: bool,
+}
+
+impl Stall {
+    pub(super) fn new(stations: u32) -> Self {
+        Self {
+            stations,
+            progress: (0, 0),
+            since: Duration::ZERO,
+            report_after: REPORT_AFTER,
+            status: None,
+            error: None,
+        }
+    }
+
+    pub(super) fn saw_status(&mut self, now: Duration, status: Status) {
+        (self.status, self.error) = (Some((now, status)), None);
+    }
+
+    pub(super) fn saw_error(&mut self, error: String) {
+        self.error = Some(error);
+    }
+
+    /// Returns a report if one is due. `progress` is the finished units and the newest commit.
+    pub(super) fn check(&mut self, now: Duration, progress: (u64, u64)) -> Option<StallReport> {
+        if progress != self.progress {
+            (self.progress, self.since, self.report_after) = (progress, now, REPORT_AFTER);
+        }
+        let stalled = now - self.since;
+        if stalled < self.report_after {
+            return None;
+        }
+        self.report_after *= 2;
+        let fault = self.fault(now);
+        let reason = fault.as_deref().unwrap_or(
+            "waiting for the program; the page server responds and all stations are connected",
+        );
+        Some(StallReport {
+            text: format!("no progress for {}: {reason}", show_duration(stalled)),
+            is_fault: fault.is_some(),
+        })
+    }
+
+    fn fault(&self, now: Duration) -> Option<String> {
+        let status = self.status.as_ref();
+        let Some((_, status)) = status.filter(|(at, _)| now - *at <= STATUS_AGE_MAX) else {
+            let error = self.error.as_deref().unwrap_or("no response");
+            return Some(format!("waiting for a page server leader ({error})"));
+        };
+        let is_connected = |number: &u32| {
+            let mut stations = status.stations.iter();
+            stations.any(|it| it.station == *number && it.connected)
+        };
+        let missing = (1..=self.stations).filter(|number| !is_connected(number));
+        let missing: Vec<_> = missing.map(|number| format!("station {number}")).collect();
+        (!missing.is_empty()).then(|| format!("waiting for {} to join", missing.join(", ")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plurix::StationStatus;
+
+    use super::*;
+
+    #[test]
+    fn a_stall_is_reported_with_its_cause_at_growing_intervals() {
+        let seconds = Duration::from_secs;
+        let mut stall = Stall::new(2);
+        stall.saw_error("connection refused".to_owned());
+        assert_eq!(stall.check(seconds(6), (0, 0)), None);
+        let report = stall.check(seconds(8), (0, 0)).unwrap();
+        assert!(report.is_fault && report.text.contains("connection refused"));
+        assert_eq!(stall.check(seconds(9), (0, 0)), None);
+
+        let connected = |station| StationStatus {
+            station,
+            connected: true,
+            ..StationStatus::default()
+        };
+        let mut status = Status::default();
+        status.stations.push(connected(1));
+        stall.saw_status(seconds(14), status.clone());
+        let report = stall.check(seconds(15), (0, 0)).unwrap();
+        assert!(report.is_fault && report.text.contains("station 2"));
+
+        assert_eq!(stall.check(seconds(30), (0, 1)), None);
+        status.stations.push(connected(2));
+        stall.saw_status(seconds(37), status);
+        assert!(!stall.check(seconds(38), (0, 1)).unwrap().is_fault);
+    }
+}
