@@ -259,7 +259,10 @@ impl Cluster {
             .args(&self.shape.checkpoints)
             .arg(format!("--durability={durability}"))
             .arg(format!("--heap-bytes={HEAP_BYTES}"))
-            .arg(format!("--silence={}ms", self.shape.silence.as_millis()))
+            .arg(format!(
+                "--failure-timeout={}ms",
+                self.shape.silence.as_millis()
+            ))
             .arg(format!("--listen={}", self.files.socket(index)))
             .arg("--dir")
             .arg(self.files.heap(index))

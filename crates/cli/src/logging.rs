@@ -35,11 +35,11 @@ enum Format {
 }
 
 impl Logging {
-    /// Logs from here on, if that is wanted.
+    /// Installs the logger.
     pub(crate) fn begin(&self) {
-        let Some(filter) = &self.log else {
-            return;
-        };
+        // Reports of what a process is waiting for are shown unless the user chooses a filter.
+        let waits = || Filter(Targets::new().with_target("plurix::progress", LevelFilter::WARN));
+        let filter = self.log.clone().unwrap_or_else(waits);
         let lines = tracing_subscriber::fmt::layer()
             .with_writer(|| output::Notes)
             .with_ansi(false)
@@ -51,7 +51,7 @@ impl Logging {
             Format::Json => lines.json().boxed(),
         };
         tracing_subscriber::registry()
-            .with(lines.with_filter(filter.0.clone()))
+            .with(lines.with_filter(filter.0))
             .init();
     }
 }

@@ -16,10 +16,6 @@ use crate::Usage;
 use crate::contact::Protection;
 use crate::units::{one_of, parse_bytes, parse_duration};
 
-/// Stations speak four times in any silence that is borne; in less than this, the pauses of a busy
-/// machine would count as deaths.
-const SILENCE_MIN: Duration = Duration::from_millis(300);
-
 /// What is promised of a commit that was answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 enum Promise {
@@ -123,9 +119,13 @@ pub(crate) struct ServerSettings {
     /// not only when they are asked for.
     #[arg(long, global = true)]
     preload: bool,
-    /// A station that is silent for longer is given up.
-    #[arg(long, global = true, value_name = "TIME", default_value = "2s", value_parser = parse_silence)]
-    silence: Duration,
+    /// Declare a station failed after it has sent nothing for this long.
+    #[arg(long, global = true, value_name = "TIME", default_value = "2s", value_parser = parse_timeout)]
+    failure_timeout: Duration,
+    /// Elect a new leader after the leading page server has sent nothing for this long. Use the same
+    /// value on all page servers and witnesses.
+    #[arg(long, global = true, value_name = "TIME", default_value = "600ms", value_parser = parse_timeout)]
+    election_timeout: Duration,
 }
 
 /// The group where pages are sent, unless another is given. Its addresses are for a network of one's own (RFC 2365).
@@ -203,14 +203,14 @@ fn parse_every(text: &str) -> Result<Every, String> {
     Ok(Every::Time(every))
 }
 
-fn parse_silence(text: &str) -> Result<Duration, String> {
-    let silence = parse_duration(text)?;
-    if !(SILENCE_MIN..=Duration::from_secs(3600)).contains(&silence) {
-        return Err(
-            "give 300ms to 60min: less is no more than the pause of a busy machine".to_owned(),
-        );
+/// Parses a failure or election timeout.
+pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
+    let timeout = parse_duration(text)?;
+    if !(Duration::from_millis(300)..=Duration::from_secs(3600)).contains(&timeout) {
+        let why = "expected 300ms to 60min; a busy machine can pause for almost 300ms";
+        return Err(why.to_owned());
     }
-    Ok(silence)
+    Ok(timeout)
 }
 
 impl ServerSettings {
@@ -233,7 +233,8 @@ impl ServerSettings {
         options.token_max = self.token_max;
         options.backlog_bytes = usize::try_from(self.backlog_bytes)?;
         options.segment_bytes = self.segment_bytes;
-        options.silence_max = self.silence;
+        options.failure_timeout = self.failure_timeout;
+        options.election_timeout = self.election_timeout;
         options.checkpoint = self.checkpoint_options();
         options.checkpoints_kept = self.keep as usize;
         options.compression = self.compress;

@@ -100,4 +100,18 @@ fn show(status: &Status) {
     });
     let head = "station|incarnation|state|commits|conflicts|pages|backlog";
     table::print(head, rows);
+    let numbers = status.stations.iter().filter_map(|it| it.numbers.as_ref());
+    for team in numbers.map(|numbers| &numbers.team) {
+        let Some(warning) = &team.warning else {
+            continue;
+        };
+        let age = match team.checkpoint_overdue_ms {
+            0 => String::new(),
+            ms => format!(
+                " (no checkpoint for {})",
+                show_duration(Duration::from_millis(ms))
+            ),
+        };
+        output::line(format_args!("warning   {warning}{age}"));
+    }
 }

@@ -1,6 +1,7 @@
 //! `plurix witness`: the third of three page servers, which only votes.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use plurix::net::Address;
@@ -9,6 +10,7 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::contact::Protection;
+use crate::server_settings::parse_timeout;
 use crate::supervised::Supervised;
 use crate::{Exit, output, signals};
 
@@ -33,6 +35,9 @@ pub(crate) struct Options {
     /// Have on disk what it confirms: for page servers with --durability replicated-durable.
     #[arg(long)]
     durable: bool,
+    /// The election timeout of the page servers.
+    #[arg(long, value_name = "TIME", default_value = "600ms", value_parser = parse_timeout)]
+    election_timeout: Duration,
     /// Say in JSON that it is ready.
     #[arg(long)]
     json: bool,
@@ -50,6 +55,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         wished.servers.push(options.listen.clone());
     }
     wished.credentials = options.protection.read()?;
+    wished.election_timeout = options.election_timeout;
     if options.durable {
         wished.durability = Durability::Durable;
     }

@@ -10,7 +10,7 @@ use crate::common::{Member, file, json, members_of, plurix, stations, wait_for, 
 #[test]
 fn a_station_that_was_stopped_too_long_rejoins() {
     let dir = tempfile::tempdir().unwrap();
-    let (_server, address) = Member::server(&dir.path().join("heap"), "--silence 300ms");
+    let (_server, address) = Member::server(&dir.path().join("heap"), "--failure-timeout 300ms");
     let (stopped, ready) = Member::ready(&format!("station --join {address} --station 1"));
     let (_other, _) = Member::ready(&format!("station --join {address} --station 2"));
     let old = ready["incarnation"].as_u64().unwrap();
@@ -47,7 +47,9 @@ fn a_page_server_does_not_wait_for_whoever_reads_what_it_says() {
 
 #[test]
 fn a_stopped_station_does_not_stop_the_others() {
-    let run = Member::start("run bank --stations 3 --transfers 5000 --silence 300ms --timeout 60s");
+    let run = Member::start(
+        "run bank --stations 3 --transfers 5000 --failure-timeout 300ms --timeout 60s",
+    );
     let stopped = wait_for("the stations", || {
         let members = members_of(run.pid());
         let first = members

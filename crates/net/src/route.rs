@@ -1,27 +1,29 @@
-//! The way to the page server that leads. Where there are several, each knows the others, and so does whoever has
-//! once found one of them.
+//! Finds the leader among the page servers of a cluster. Every page server knows the others, so one
+//! reachable address is enough.
 //!
 //! ```text
-//!   known: a, b, c       a: dead      b: "c leads"      c: accepted, and the first to be asked the next time
+//!   known: a, b, c     a: no answer yet     b: "c leads"     c: accepted, and tried first next time
 //! ```
 //!
-//! One that accepts connections but is silent, as a stopped process is, costs time each time it is asked. So it
-//! is asked last, and not for long, until it answers again.
+//! A crashed host answers nothing, and a slow link may take long to answer. To handle both, attempts
+//! overlap: the next server is tried after a short delay while the earlier attempts continue, as in
+//! Happy Eyeballs (RFC 8305).
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use plurix_wire::ClusterId;
 
 use super::address::Address;
 use super::connection::Connection;
-use super::handshake::{Caller, Client, ConnectError, connect_to};
+use super::handshake::{Caller, Client, ConnectError, Connected, connect_to};
 
-/// Of several page servers one that takes longer to answer is passed over for the moment.
-const ANSWER_MAX: Duration = Duration::from_millis(500);
-/// One that was silent has this long, and twice as long each further time: it may only be far away.
-const SILENT_MAX: Duration = Duration::from_millis(50);
+/// Delay before the next page server is tried while an earlier attempt is still pending.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(25);
+
+type Outcome = (Address, Result<Connected, ConnectError>);
 
 /// What is known of a cluster's page servers. Clones share it.
 #[derive(Debug, Clone)]
@@ -31,8 +33,6 @@ pub struct Route(Arc<Mutex<Known>>);
 struct Known {
     /// All of them; the first one led the last time.
     servers: Vec<Address>,
-    /// Who did not answer, and how long it is given the next time.
-    silent: BTreeMap<Address, Duration>,
 }
 
 impl Route {
@@ -41,7 +41,6 @@ impl Route {
     pub fn new(address: &Address) -> Self {
         Self(Arc::new(Mutex::new(Known {
             servers: address.clone().into_all(),
-            silent: BTreeMap::new(),
         })))
     }
 
@@ -64,90 +63,132 @@ impl Route {
         self.known().servers.len() > 1
     }
 
-    /// The page server that led the last time is silent: others are asked before it.
-    pub fn pass_over(&self) {
-        let mut known = self.known();
-        if let Some(silent) = known.servers.first().cloned() {
-            known.silent.entry(silent).or_insert(SILENT_MAX);
-        }
-    }
-
-    /// Connects to the page server that leads.
+    /// Connects to the leader, or to any page server if the client only reads. Each attempt is
+    /// limited by the client's timeout.
     ///
     /// # Errors
-    /// [`ConnectError`]; if several were tried, of one that lives rather than of one that does not.
+    /// [`ConnectError`]. If several servers were tried, the error of a live one is preferred.
     pub fn connect(&self, client: &Client<'_>) -> Result<(Connection, ClusterId), ConnectError> {
-        let mut ahead = VecDeque::from(self.known().servers.clone());
+        let mut servers = VecDeque::from(self.known().servers.clone());
         let mut caller = Caller::Station;
         if client.reads_only {
             caller = Caller::Reader;
-            // Who leads has most to do, and the others shall have the same share of readers.
-            let others = ahead.len().saturating_sub(1).max(1);
+            // The leader has the most work, so readers are spread evenly over the followers.
+            let others = servers.len().saturating_sub(1).max(1);
             let drawn = SystemTime::now().duration_since(UNIX_EPOCH);
             let drawn = drawn.map_or(0, |drawn| drawn.subsec_nanos() as usize / 64);
-            let first = (1 + drawn % others) % ahead.len().max(1);
-            ahead.rotate_left(first);
+            let first = (1 + drawn % others) % servers.len().max(1);
+            servers.rotate_left(first);
         }
-        let silent = self.known().silent.clone();
-        let next = |ahead: &mut VecDeque<Address>| {
-            let lively = ahead.iter().position(|it| !silent.contains_key(it));
-            ahead.remove(lively.unwrap_or(0))
-        };
-        let mut tried = Vec::new();
+        let (address, connected) = self.search(servers, client, caller)?;
+        if !client.reads_only {
+            self.found(address, connected.servers);
+        }
+        Ok((connected.connection, connected.cluster))
+    }
+
+    /// Tries `queue` and all servers that they name, until one accepts or each has failed once.
+    fn search(
+        &self,
+        mut queue: VecDeque<Address>,
+        client: &Client<'_>,
+        caller: Caller,
+    ) -> Result<(Address, Connected), ConnectError> {
+        let (sender, outcomes) = channel();
+        let mut seen: BTreeSet<Address> = queue.iter().cloned().collect();
+        let mut failed = BTreeSet::new();
+        // A follower may win an election while the attempt on the crashed leader is still pending.
+        let mut followers = VecDeque::new();
         let mut failure = None;
-        while let Some(address) = next(&mut ahead) {
-            if tried.contains(&address) {
-                continue;
+        let mut next_attempt = Instant::now();
+        while failed.len() < seen.len() {
+            if Instant::now() >= next_attempt {
+                next_attempt = Instant::now() + ATTEMPT_DELAY;
+                if let Some(address) = queue.pop_front().or_else(|| followers.pop_front()) {
+                    attempt(address, client, caller, seen.len() > 1, &sender);
+                }
             }
-            let is_one_of_several = !tried.is_empty() || !ahead.is_empty();
-            let patience = match is_one_of_several {
-                true => silent.get(&address).copied().unwrap_or(ANSWER_MAX),
-                false => client.timeout,
+            let wait = next_attempt.saturating_duration_since(Instant::now());
+            let (address, error) = match outcomes.recv_timeout(wait) {
+                Ok((address, Ok(connected))) => return Ok((address, connected)),
+                Ok((address, Err(error))) => (address, error),
+                Err(_) => continue,
             };
-            let client = Client {
-                timeout: client.timeout.min(patience),
-                ..*client
-            };
-            let connected = connect_to(&address, &client, caller);
-            tried.push(address.clone());
-            match connected {
-                Ok(connected) => {
-                    if !client.reads_only {
-                        self.found(address, connected.servers);
-                    }
-                    return Ok((connected.connection, connected.cluster));
+            if let ConnectError::Elsewhere {
+                leader, servers, ..
+            } = &error
+            {
+                let named = leader.iter().chain(servers);
+                queue.extend(named.filter(|it| seen.insert((*it).clone())).cloned());
+                if let Some(at) = queue.iter().position(|it| Some(it) == leader.as_ref()) {
+                    queue.swap(0, at);
                 }
-                Err(error) => {
-                    if let ConnectError::Elsewhere {
-                        leader, servers, ..
-                    } = &error
-                    {
-                        ahead.extend(servers.iter().cloned());
-                        leader.iter().for_each(|it| ahead.push_front(it.clone()));
-                    }
-                    if let ConnectError::Silent(address) = &error {
-                        let mut known = self.known();
-                        let patience = known.silent.entry(address.clone());
-                        patience.and_modify(|it| *it *= 2).or_insert(SILENT_MAX);
-                    }
-                    let is_better = matches!(error, ConnectError::Elsewhere { .. });
-                    if is_better || failure.is_none() {
-                        failure = Some(error);
-                    }
-                }
+                followers.push_back(address.clone());
+                failure = Some(error);
+            } else {
+                failure.get_or_insert(error);
+            }
+            failed.insert(address);
+            if !queue.is_empty() {
+                next_attempt = Instant::now();
             }
         }
         Err(failure.unwrap_or_else(|| ConnectError::Silent(self.address())))
     }
 
-    /// `address` leads, and says who else there is.
+    /// Records that `address` leads, and which servers it named.
     fn found(&self, address: Address, servers: Vec<Address>) {
         let mut known = self.known();
-        known.silent.remove(&address);
         if !servers.is_empty() {
             known.servers = servers;
         }
         known.servers.retain(|other| *other != address);
         known.servers.insert(0, address);
+    }
+}
+
+/// Connects to `address` and sends the outcome; in a new thread if other attempts may `overlap`.
+fn attempt(
+    address: Address,
+    client: &Client<'_>,
+    caller: Caller,
+    overlap: bool,
+    outcomes: &Sender<Outcome>,
+) {
+    if overlap {
+        let (address, outcomes) = (address.clone(), outcomes.clone());
+        let spawned = client.spawn(move |client| {
+            let outcome = connect_to(&address, client, caller);
+            // Another attempt may have succeeded in the meantime.
+            let _ = outcomes.send((address, outcome));
+        });
+        if spawned.is_ok() {
+            return;
+        }
+    }
+    let outcome = connect_to(&address, client, caller);
+    let _ = outcomes.send((address, outcome));
+}
+
+impl Client<'_> {
+    /// Runs `connect` with a copy of this client in a new, detached thread.
+    ///
+    /// # Errors
+    /// If the thread cannot be started.
+    pub fn spawn(&self, connect: impl FnOnce(&Client<'_>) + Send + 'static) -> std::io::Result<()> {
+        let credentials = self.credentials.clone();
+        let (cluster, timeout) = (self.cluster, self.timeout);
+        let (shares_memory, reads_only) = (self.shares_memory, self.reads_only);
+        let thread = std::thread::Builder::new().name("plurix-connect".to_owned());
+        let spawned = thread.spawn(move || {
+            connect(&Client {
+                credentials: &credentials,
+                cluster,
+                shares_memory,
+                timeout,
+                reads_only,
+            });
+        });
+        spawned.map(drop)
     }
 }

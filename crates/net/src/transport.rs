@@ -26,7 +26,7 @@ use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, Shutdown, recv, recvmsg, send, sendmsg, shutdown,
 };
-use socket2::SockRef;
+use socket2::{SockRef, TcpKeepalive};
 
 use super::connection::NetError;
 use super::tls::Session;
@@ -40,6 +40,10 @@ const WAIT_MAX: Duration = Duration::from_millis(20);
 /// The system takes no more than this beyond what the network carries. What waits here can still change its way: a page
 /// server leaves pages to others while its own network is busy.
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
+/// An idle TCP connection ends about two minutes after its peer's host has vanished.
+const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
+    .with_time(Duration::from_secs(30))
+    .with_interval(Duration::from_secs(10));
 
 /// The two kinds of stream socket.
 #[derive(Debug)]
@@ -56,6 +60,9 @@ impl Stream {
                 // Frames are written whole; waiting for more would only delay them.
                 stream.set_nodelay(true)?;
                 stream.set_nonblocking(false)?;
+                // Releases idle connections of crashed hosts. The peer's kernel answers the probes,
+                // so a busy or suspended process is not affected.
+                SockRef::from(stream).set_tcp_keepalive(&KEEPALIVE)?;
                 // Systems that do not know it, as some sandboxes, send as well without.
                 let _ = SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
             }

@@ -17,6 +17,7 @@
 
 use std::fmt;
 use std::sync::Weak;
+use std::sync::mpsc::Receiver;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -50,13 +51,13 @@ pub trait Host: fmt::Debug + Send {
         None
     }
 
-    /// Whether another page server may lead instead of one that is silent.
-    fn has_others(&self) -> bool {
-        false
+    /// Starts to connect to the current leader of `cluster` without blocking. The channel delivers
+    /// the connection, or is closed if the attempt fails. Returns `None` if a second connection
+    /// cannot work better than the existing one.
+    fn find_leader(&mut self, cluster: ClusterId) -> Option<Receiver<Box<dyn Link>>> {
+        let _ = cluster;
+        None
     }
-
-    /// The page server that was connected is silent: others are to be asked first.
-    fn pass_over(&mut self) {}
 
     /// A number that only the stations of this process have, or zero if it never has several.
     fn process(&self) -> u64 {

@@ -26,8 +26,8 @@ use super::core::{Core, Own};
 use super::others::reach;
 use super::peers::Peers;
 use super::{
-    Begun, PAGES_A_TURN, ServerError, ServerOptions, Wakes, checkpoints, open_store, settings,
-    system,
+    Begun, IntoSpan as _, PAGES_A_TURN, ServerError, ServerOptions, Wakes, checkpoints, open_store,
+    settings, system,
 };
 
 /// The pause before the other servers are asked again.
@@ -280,7 +280,7 @@ impl Place {
             servers: self.servers.clone(),
             is_founder: self.is_founder,
             is_witness: false,
-            settings: ReplicaSettings::default(),
+            settings: ReplicaSettings::with_election_timeout(options.election_timeout.into_span()),
         };
         let settings = settings(&options, heap_bytes);
         let (core, recovered) = Core::join(store, settings, PAGES_A_TURN, now, own)?;

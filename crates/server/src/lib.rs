@@ -402,8 +402,11 @@ fn settings(options: &ServerOptions, heap_bytes: u64) -> Settings {
     settings.token_max = options.token_max.into_span();
     settings.backlog_bytes_max = options.backlog_bytes;
     settings.stations_max = options.stations_max;
-    settings.silence_max = options.silence_max.into_span();
-    settings.resume_max = options.silence_max.into_span();
+    settings.silence_max = options.failure_timeout.into_span();
+    if !options.servers.is_empty() {
+        settings.election_timeout = options.election_timeout.into_span();
+    }
+    settings.resume_max = options.failure_timeout.into_span();
     settings.stream_delay = options.stream_delay.into_span();
     settings.checkpoint = options.checkpoint.map(|checkpoint| CheckpointSettings {
         strategy: checkpoint.strategy,

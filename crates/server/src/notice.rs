@@ -84,6 +84,8 @@ pub enum Notice {
     },
     /// After failures a checkpoint is on disk.
     CheckpointsGoOn,
+    /// A station reports that its team is waiting, or that a checkpoint of the team is overdue.
+    Team(String),
 }
 
 impl Notice {
@@ -159,6 +161,7 @@ impl fmt::Display for Notice {
                 f,
                 "warning: no checkpoint was taken: {why}; the ones before it are as they were"
             ),
+            Self::Team(warning) => write!(f, "warning: {warning}"),
             Self::CheckpointsGoOn => write!(f, "checkpoints are taken again"),
         }
     }

@@ -72,8 +72,12 @@ pub struct ServerOptions {
     pub backlog_bytes: usize,
     /// Most stations at a time.
     pub stations_max: u32,
-    /// A station silent for longer is dropped.
-    pub silence_max: Duration,
+    /// A station that sends nothing for this long is declared failed. Default: 2 s.
+    pub failure_timeout: Duration,
+    /// Followers elect a new leader after the leader has sent nothing for this long. All page servers
+    /// and witnesses of a cluster must use the same value, because the leader's read lease depends
+    /// on it. Default: 600 ms.
+    pub election_timeout: Duration,
     /// Changes that nobody waits for are held back this long, to be sent together.
     pub stream_delay: Duration,
     /// The loop asks its sockets this long before it sleeps.
@@ -118,7 +122,8 @@ impl ServerOptions {
             token_max: Duration::from_secs(1),
             backlog_bytes: 4 << 20,
             stations_max: 1024,
-            silence_max: Duration::from_secs(2),
+            failure_timeout: Duration::from_secs(2),
+            election_timeout: Duration::from_millis(600),
             stream_delay: Duration::from_micros(300),
             spin: Duration::from_micros(50),
             segment_bytes: 64 << 20,

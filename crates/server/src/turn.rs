@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use plurix_protocol::leader::Event;
 use plurix_protocol::{ConnectionId, Time};
-use plurix_wire::message::{SessionRefusal, Status, ToLeader, ToStation};
+use plurix_wire::message::{Request, SessionRefusal, Status, ToLeader, ToStation};
 use plurix_wire::record::Body;
 use plurix_wire::{Incarnation, ServerId};
 use tracing::{info, trace_span, warn};
@@ -143,6 +143,13 @@ impl PageServer {
     /// Takes what one connection said.
     fn hear(&mut self, now: Time, heard: Heard) -> Result<Turn, ServerError> {
         let Heard { connection, what } = heard;
+        if let What::Message(ToLeader::Request(life, Request::Numbers(numbers))) = &what
+            && let Some(warning) = &numbers.team.warning
+            && self.core.leader().connection_of(life.incarnation) == Some(connection)
+            && self.core.leader().team_warning(life.incarnation) != Some(warning)
+        {
+            self.notices.tell(Notice::Team(warning.clone()));
+        }
         match what {
             What::Server(message) => return self.hear_server(now, connection, message),
             What::Reader(ToLeader::Copies(runs)) => {
@@ -178,6 +185,11 @@ impl PageServer {
     /// Does what is due: timers, the log, and what can be sent.
     fn turn(&mut self, now: Time) -> Result<Turn, ServerError> {
         if self.next_timeout() <= now {
+            if self.core.leads() {
+                for connection in self.peers.receiving() {
+                    self.core.handle(now, Event::Receiving(connection));
+                }
+            }
             self.core.tick(now)?;
             let mut next = Turn::On;
             for connection in self.peers.expire() {

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use plurix_net::Address;
 use plurix_net::handshake::Standing;
+use plurix_protocol::Span;
 use plurix_protocol::Time;
 use plurix_protocol::replication::{self, Ballot, Command, Event, Replica, Start};
 use plurix_store::{Confirmed, WitnessStore, boot_id};
@@ -22,7 +23,7 @@ use plurix_wire::{ClusterId, Durability, ServerId};
 use super::among::{draw_id, own_address, serve};
 use super::others::{Others, reach};
 use super::peers::{Heard, Peers, What};
-use super::{ServerError, ServerOptions, Stop, Wakes, system};
+use super::{IntoSpan as _, ServerError, ServerOptions, Stop, Wakes, system};
 
 /// The pause before the others are asked again.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
@@ -37,6 +38,7 @@ pub struct Witness {
     own: String,
     confirmed: Confirmed,
     replica: Replica,
+    election_timeout: Span,
     /// The leader's log does not reach back to what is confirmed: it is asked where to go on.
     lacks_place: bool,
     /// Who leads, as those who connect are told, and whether they are told the newest list of servers.
@@ -55,6 +57,7 @@ impl Witness {
     /// # Errors
     /// [`ServerError`]; what was on disk is as it was.
     pub fn open(options: &ServerOptions) -> Result<Self, ServerError> {
+        let election_timeout = options.election_timeout.into_span();
         let wakes = Wakes::new().map_err(system("cannot make an eventfd"))?;
         let boot = boot_id().map_err(system("cannot read the boot id"))?;
         let made = std::fs::create_dir_all(&options.dir);
@@ -97,7 +100,8 @@ impl Witness {
         let servers: Vec<_> = options.servers.iter().map(ToString::to_string).collect();
         others.know(servers.iter().map(String::as_str));
         Ok(Self {
-            replica: replica(Time(0), &own, ballot, &confirmed),
+            replica: replica(Time(0), &own, ballot, &confirmed, election_timeout),
+            election_timeout,
             lacks_place: false,
             told: (None, false),
             store,
@@ -130,7 +134,13 @@ impl Witness {
 
     /// Begins anew at what is confirmed.
     fn begin(&mut self, ballot: Ballot) -> Result<(), ServerError> {
-        self.replica = replica(self.now(), &self.own, ballot, &self.confirmed);
+        self.replica = replica(
+            self.now(),
+            &self.own,
+            ballot,
+            &self.confirmed,
+            self.election_timeout,
+        );
         self.told.1 = false;
         for event in self.others.links() {
             self.tell(event)?;
@@ -321,7 +331,13 @@ impl Witness {
 }
 
 /// One that goes on at what is confirmed.
-fn replica(now: Time, own: &str, ballot: Ballot, confirmed: &Confirmed) -> Replica {
+fn replica(
+    now: Time,
+    own: &str,
+    ballot: Ballot,
+    confirmed: &Confirmed,
+    election_timeout: Span,
+) -> Replica {
     let start = Start {
         ballot,
         address: own.to_owned(),
@@ -336,7 +352,7 @@ fn replica(now: Time, own: &str, ballot: Ballot, confirmed: &Confirmed) -> Repli
     };
     let settings = replication::Settings {
         log_bytes_max: LOG_BYTES_MAX,
-        ..Default::default()
+        ..replication::Settings::with_election_timeout(election_timeout)
     };
     Replica::new(now, start, settings)
 }

@@ -83,6 +83,17 @@ const NUMBERS: Metrics<StationNumbers> = metrics! { StationNumbers:
     plurix_station_cache_bytes gauge cache_bytes "Pages in the station's memory."
 };
 
+const TEAM: Metrics<StationNumbers> = &[
+    (
+        "plurix_team_checkpoint_overdue_seconds gauge Time since the team's last checkpoint if the next one is overdue, otherwise 0.",
+        |numbers| numbers.team.checkpoint_overdue_ms as f64 / 1e3,
+    ),
+    (
+        "plurix_team_warning gauge Whether the station reports a problem of its team; plurix status shows which.",
+        |numbers| f64::from(numbers.team.warning.is_some()),
+    ),
+];
+
 type OfLatencies = fn(&StationNumbers) -> &Latencies;
 
 const LATENCIES: [(&str, OfLatencies); 2] = [
@@ -122,6 +133,7 @@ pub(super) fn of(status: &Status, copies: &Copies) -> String {
     let numbers = numbers.filter_map(|(labels, it)| Some((*labels, it.numbers.as_deref()?)));
     let numbers: Vec<_> = numbers.collect();
     text.metrics(NUMBERS, &numbers);
+    text.metrics(TEAM, &numbers);
     for (family, of) in LATENCIES {
         let name = text.family(family);
         for (labels, numbers) in &numbers {

@@ -67,6 +67,8 @@ pub struct Connection {
     /// The longest frame accepted.
     frame_max: usize,
     traffic: Traffic,
+    /// `traffic.received` at the previous call of [`is_receiving`](Self::is_receiving).
+    received_before: u64,
 }
 
 /// Bytes that went through a connection.
@@ -89,6 +91,7 @@ impl Connection {
             sent: 0,
             frame_max,
             traffic: Traffic::default(),
+            received_before: 0,
         })
     }
 
@@ -397,6 +400,13 @@ impl Connection {
         let waiting = &self.input[self.filled.clone()];
         let length = frame::length(waiting, self.frame_max);
         matches!(length, Ok(Some(length)) if length <= waiting.len())
+    }
+
+    /// Whether bytes have arrived since the previous call and some are not yet consumed. This shows
+    /// that the peer is alive while a long message is in transit.
+    pub fn is_receiving(&mut self) -> bool {
+        let before = std::mem::replace(&mut self.received_before, self.traffic.received);
+        before != self.traffic.received && !self.filled.is_empty()
     }
 
     /// Whether something waits to be sent.

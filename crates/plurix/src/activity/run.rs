@@ -11,7 +11,7 @@ use super::{Activity, Done, Progress, Spawned, Work, fingerprint};
 use crate::error::{ErrorKind, OrCorrupt as _, Result, is_of_station};
 use crate::plain::Plain;
 use crate::station::{Claim, Known, Station};
-use crate::team::{Program, Report, TeamOptions};
+use crate::team::{Program, Report, TeamError, TeamOptions};
 use crate::transaction::Transaction;
 
 /// A station without work looks again after this long even if it heard nothing.
@@ -230,6 +230,7 @@ fn run<A: Activity>(station: &mut Station, claim: Claim) -> Result<()> {
         return match (error.kind(), released) {
             // A new life has begun; the claim is an orphan now and freed like any other.
             (ErrorKind::OutcomeUnknown, Ok(())) => Ok(()),
+            (ErrorKind::Team(why), released) if matches!(**why, TeamError::Fenced) => released,
             _ => Err(error),
         };
     }

@@ -309,6 +309,9 @@ impl Error {
 
 /// Whether an error says something of the station rather than of the work that met it.
 pub(crate) fn is_of_station(kind: &ErrorKind) -> bool {
+    if let ErrorKind::Team(why) = kind {
+        return matches!(**why, TeamError::Fenced | TeamError::Excluded { .. });
+    }
     matches!(
         kind,
         ErrorKind::OutcomeUnknown

@@ -139,9 +139,34 @@ pub enum TeamError {
     /// A worker meets others in the middle of a step.
     #[error("within Worker::atomically a worker reads and writes, and does nothing with others")]
     WithinStep,
-    /// Another station has taken the place of this one, which was taken for dead.
-    #[error("this station was taken for dead, and another one has its place in the team")]
-    Replaced,
+    /// The cluster declared this station failed, so it can no longer affect the team.
+    #[error(
+        "this station was declared failed because the page server did not hear from it in time; if \
+         it was only slow, raise --failure-timeout"
+    )]
+    Fenced,
+    /// This station cannot reach another station of the team although both reach the page server.
+    /// It has left the cluster, so that the team can continue without it.
+    #[error(
+        "host {host} is excluded from the team because it cannot reach host {peer}, although both \
+         reach the page server; check the network and the firewall between the two hosts"
+    )]
+    Excluded {
+        /// The host of this station.
+        host: Arc<str>,
+        /// The host that it cannot reach.
+        peer: Arc<str>,
+    },
+    /// The team failed again immediately after each of many restarts.
+    #[error(
+        "the team was restarted {restarts} times in a row without progress; the last cause: {last}"
+    )]
+    RestartLimit {
+        /// Number of consecutive restarts.
+        restarts: u32,
+        /// The error that caused the last restart.
+        last: Arc<str>,
+    },
     /// Others have made it of another number of workers.
     #[error("the team has {0} workers; choose another name for another team")]
     OtherWorkers(usize),

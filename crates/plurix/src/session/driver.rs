@@ -3,6 +3,7 @@
 //! the program computes. There is no hand-over on the way of a commit or a miss.
 
 use std::sync::Arc;
+use std::sync::mpsc::{Receiver, TryRecvError};
 use std::time::{Duration, Instant};
 
 use plurix_memory::HeapMemory;
@@ -18,6 +19,7 @@ use super::baton::Flag;
 use super::copier::Copier;
 use super::options::{HANDSHAKE_MAX, Options};
 use super::tally::Tally;
+use super::watch::SessionWatch;
 use crate::error::{ErrorKind, Result};
 use crate::host::{Host, Link};
 
@@ -29,8 +31,14 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 const PAUSE_SHARE: u32 = 8;
 /// A station that ends gives the page server so long to take what is nowhere else.
 const GOODBYE_MAX: Duration = Duration::from_secs(10);
-/// Of several page servers one that is silent for longer is left: the others do without it soon, too.
-const SILENCE_MAX: Duration = Duration::from_millis(400);
+/// After this much silence from the leader, the station looks for a new leader in the background.
+const SEARCH_AFTER: Duration = Duration::from_millis(300);
+/// A gap between two steps that is longer than this means that the process was suspended.
+const SUSPENDED_AFTER: Duration = Duration::from_secs(5);
+/// An outage of the page server is reported after this time.
+const REPORT_AFTER: Duration = Duration::from_secs(5);
+/// Minimum interval between two updates of the [`SessionWatch`].
+const PUBLISH_PERIOD: Duration = Duration::from_millis(5);
 
 /// Whoever asks whether something has arrived does the rest of what is due so often.
 const STEP_EVERY: Duration = Duration::from_micros(200);
@@ -49,6 +57,13 @@ pub(crate) struct Driver {
     pub(crate) machine: Machine,
     pub(crate) host: Box<dyn Host>,
     connection: Option<Box<dyn Link>>,
+    /// An attempt to connect to the leader while `connection` is silent, and when it started.
+    search: Option<(Receiver<Box<dyn Link>>, Instant)>,
+    watch: SessionWatch,
+    /// When `watch` is next updated.
+    publish_due: Instant,
+    /// The current silence of the page server has been reported.
+    is_reported: bool,
     copier: Copier,
     options: Options,
     cluster: Option<ClusterId>,
@@ -95,6 +110,10 @@ impl Driver {
             machine: Machine::new(options.protocol(host.process())),
             host,
             connection: Some(connection),
+            search: None,
+            watch: SessionWatch::default(),
+            publish_due: now,
+            is_reported: false,
             copier: Copier::new(now),
             options,
             cluster: Some(cluster),
@@ -166,8 +185,13 @@ impl Driver {
     /// Sends what is due and takes what has arrived. If something was `received` just now, nobody
     /// asks for more.
     fn step(&mut self, received: bool) -> Result<()> {
-        self.looked = self.host.now();
+        let before = std::mem::replace(&mut self.looked, self.host.now());
         let now = self.now();
+        if self.looked > before + SUSPENDED_AFTER {
+            // The page server may have been suspended as well, so this time must not count.
+            self.machine.reset_silence(now);
+            self.outage.since = self.looked;
+        }
         // First what has arrived: after a stall of this process it tells that the leader lives.
         let was_active = matches!(self.machine.state(), State::Active);
         let exchanged = self.exchange(now, received).and(self.copy());
@@ -175,7 +199,8 @@ impl Driver {
             self.trace_session();
         }
         if self.machine.wants_numbers(now) {
-            let numbers = self.tally.numbers(&self.machine);
+            let mut numbers = self.tally.numbers(&self.machine);
+            numbers.team = self.watch.health();
             self.machine.tell_numbers(now, numbers);
         }
         let silent = self.machine.tick(now);
@@ -187,11 +212,86 @@ impl Driver {
         if exchanged.and(told).is_err() || is_lost || waiting {
             self.disconnect();
         }
+        if self.looked >= self.publish_due || !matches!(self.machine.state(), State::Active) {
+            self.publish();
+            self.handle_silence(now);
+        }
         self.judge()?;
         if self.connection.is_none() {
             self.reconnect()?;
         }
         Ok(())
+    }
+
+    /// Returns a handle through which other threads follow this session.
+    pub(crate) fn watch(&mut self) -> SessionWatch {
+        let watch = self.watch.clone();
+        self.publish();
+        watch
+    }
+
+    fn publish(&mut self) {
+        self.publish_due = self.looked + PUBLISH_PERIOD;
+        if self.watch.is_watched() {
+            let mut view = self.machine.cluster_view(self.now());
+            // A station that has given up on the page server cannot remain in its team.
+            let has_given_up = self.connection.is_none()
+                && self.looked.saturating_duration_since(self.outage.since) > self.options.patience;
+            view.incarnation = view.incarnation.filter(|_| !has_given_up);
+            self.watch.publish(view, self.machine.failure_timeout());
+        }
+    }
+
+    /// Reports a long silence of the leader, and moves the session to a new connection as soon as a
+    /// leader accepts one. The old connection stays open until then, because the leader may only be
+    /// slow, and a station without a connection is soon declared failed.
+    fn handle_silence(&mut self, now: Time) {
+        let silence = Duration::from_nanos(self.machine.silence(now).0);
+        let is_long = silence > REPORT_AFTER;
+        if is_long && !self.is_reported {
+            let cause = self
+                .outage
+                .last
+                .as_ref()
+                .filter(|_| self.connection.is_none());
+            let cause = cause.map_or("it does not answer".to_owned(), ToString::to_string);
+            warn!(target: "plurix::progress", "waiting for the page server: {cause}");
+        }
+        self.is_reported = is_long;
+        if silence <= SEARCH_AFTER || self.connection.is_none() {
+            self.search = None;
+            return;
+        }
+        let search = self.search.as_ref();
+        match search.map(|(attempt, started)| (attempt.try_recv(), *started)) {
+            Some((Ok(connection), _)) => {
+                // On a Unix socket, a close without this message would mean that the station died.
+                self.machine.hang_up();
+                self.dispatch();
+                self.disconnect();
+                self.search = None;
+                self.adopt(connection);
+            }
+            Some((Err(TryRecvError::Empty), _)) => {}
+            Some((Err(TryRecvError::Disconnected), started))
+                if self.looked < started + PAUSE_MAX => {}
+            Some((Err(TryRecvError::Disconnected), _)) | None => {
+                let attempt = self.host.find_leader(self.cluster());
+                self.search = attempt.map(|attempt| (attempt, self.looked));
+            }
+        }
+    }
+
+    /// Opens or resumes the session on a new connection.
+    fn adopt(&mut self, connection: Box<dyn Link>) {
+        // Connecting may have taken seconds, which must not count as silence of the new connection.
+        self.looked = self.host.now();
+        self.machine.connected(self.now());
+        self.tally.reconnected();
+        let after = self.looked.saturating_duration_since(self.outage.since);
+        info!(target: "plurix::session", ?after, "connected again");
+        self.connection = Some(connection);
+        self.dispatch();
     }
 
     /// Sends what is due, and nothing else. A failure shows itself in the next read.
@@ -318,20 +418,12 @@ impl Driver {
         false
     }
 
-    /// Whether to give up the connection, `silent` or not yet. If another page server may lead, soon, and
-    /// the silent one is told that this station lives. If not, and on a Unix socket, only for good: were the
-    /// page server dead, the socket would be closed; it is stalled, and cannot be told anything.
-    fn is_lost(&mut self, now: Time, silent: bool) -> bool {
-        let Some(connection) = &self.connection else {
-            return false;
-        };
+    /// Whether to close a connection on which the leader is `silent`. A Unix socket is closed if the
+    /// page server dies, so silence there means a stall, and the station waits much longer.
+    fn is_lost(&self, now: Time, silent: bool) -> bool {
         let silence = Duration::from_nanos(self.machine.silence(now).0);
-        if silence > SILENCE_MAX && self.host.has_others() {
-            self.machine.hang_up();
-            self.host.pass_over();
-            return true;
-        }
-        silent && (!connection.end_proves_death() || silence > self.options.patience)
+        let connection = self.connection.as_ref().filter(|_| silent);
+        connection.is_some_and(|it| !it.end_proves_death() || silence > self.options.patience)
     }
 
     fn now(&self) -> Time {
@@ -350,6 +442,10 @@ impl Driver {
         } else {
             connection.look()
         };
+        if matches!(received, Ok(true)) {
+            // On a slow link, one large message can take longer than the failure timeout.
+            self.machine.reset_silence(now);
+        }
         while let Some(message) = connection.next()? {
             if let ToStation::Refused(refusal @ SessionRefusal::RolledBack { .. }) = message {
                 self.rolled_back = Some(refusal);
@@ -424,13 +520,7 @@ impl Driver {
         }
         match self.host.connect(self.cluster) {
             Ok((connection, _)) => {
-                self.machine.connected(self.now());
-                self.tally.reconnected();
-                let after = now.duration_since(self.outage.since);
-                info!(target: "plurix::session", ?after, "connected again");
-                let connection = self.connection.insert(connection);
-                // Whoever waits, sleeps until the answer. A failure shows itself in the next read.
-                let _ = send(&mut self.machine, &mut **connection);
+                self.adopt(connection);
                 Ok(())
             }
             Err(error) if !error.is_passing() && !error.may_be_forged() => Err(error.into()),

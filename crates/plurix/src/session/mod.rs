@@ -7,6 +7,7 @@ mod driver;
 mod options;
 mod system;
 mod tally;
+mod watch;
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -19,6 +20,7 @@ pub(crate) use driver::Driver;
 pub(crate) use options::HANDSHAKE_MAX;
 pub use options::Options;
 pub(crate) use system::System;
+pub(crate) use watch::SessionWatch;
 
 /// What the program's thread and the service thread share.
 pub(crate) type Shared = Baton<Driver>;

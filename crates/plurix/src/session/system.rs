@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use plurix_net::handshake::{Client, ConnectError};
-use plurix_net::{Connection, Route};
+use plurix_net::{Address, Route};
 use plurix_wire::ClusterId;
 
 use super::baton;
@@ -20,7 +20,7 @@ pub(crate) struct System {
     route: Route,
     options: Options,
     /// A connection to a second page server is being made.
-    beside: Option<Receiver<Connection>>,
+    beside: Option<Receiver<Box<dyn Link>>>,
 }
 
 impl System {
@@ -30,6 +30,35 @@ impl System {
             options,
             beside: None,
         }
+    }
+
+    fn client(&self, cluster: Option<ClusterId>, reads_only: bool) -> Client<'_> {
+        Client {
+            credentials: &self.options.credentials,
+            cluster,
+            shares_memory: self.options.shared_memory,
+            timeout: HANDSHAKE_MAX,
+            reads_only,
+        }
+    }
+
+    /// Makes one attempt to connect in a new thread. The channel is closed if the attempt fails.
+    fn connect_in_background(
+        &self,
+        cluster: ClusterId,
+        reads_only: bool,
+    ) -> Receiver<Box<dyn Link>> {
+        let route = self.route.clone();
+        let (sender, receiver) = channel();
+        let attempt = move |client: &Client<'_>| {
+            if let Ok((connection, _)) = route.connect(client) {
+                // The station may have ended in the meantime.
+                let _ = sender.send(Box::new(connection) as Box<dyn Link>);
+            }
+        };
+        // Without a thread the sender is dropped, which the caller sees as a failed attempt.
+        let _ = self.client(Some(cluster), reads_only).spawn(attempt);
+        receiver
     }
 }
 
@@ -42,13 +71,7 @@ impl Host for System {
         &mut self,
         cluster: Option<ClusterId>,
     ) -> Result<(Box<dyn Link>, ClusterId), ConnectError> {
-        let client = Client {
-            credentials: &self.options.credentials,
-            cluster,
-            shares_memory: self.options.shared_memory,
-            timeout: HANDSHAKE_MAX,
-            reads_only: self.options.snapshot,
-        };
+        let client = self.client(cluster, self.options.snapshot);
         let (connection, cluster) = self.route.connect(&client)?;
         Ok((Box::new(connection), cluster))
     }
@@ -64,29 +87,13 @@ impl Host for System {
             return None;
         }
         let Some(beside) = &self.beside else {
-            let (route, options) = (self.route.clone(), self.options.clone());
-            let (tell, told) = channel();
-            let attempt = move || {
-                let client = Client {
-                    credentials: &options.credentials,
-                    cluster: Some(cluster),
-                    shares_memory: options.shared_memory,
-                    timeout: HANDSHAKE_MAX,
-                    reads_only: true,
-                };
-                if let Ok((connection, _)) = route.connect(&client) {
-                    // The station may have ended meanwhile.
-                    let _ = tell.send(connection);
-                }
-            };
-            let thread = std::thread::Builder::new().name("plurix-beside".to_owned());
-            self.beside = thread.spawn(attempt).is_ok().then_some(told);
+            self.beside = Some(self.connect_in_background(cluster, true));
             return None;
         };
         match beside.try_recv() {
             Ok(connection) => {
                 self.beside = None;
-                Some(Box::new(connection))
+                Some(connection)
             }
             Err(TryRecvError::Empty) => None,
             Err(TryRecvError::Disconnected) => {
@@ -96,12 +103,10 @@ impl Host for System {
         }
     }
 
-    fn has_others(&self) -> bool {
-        self.route.has_several()
-    }
-
-    fn pass_over(&mut self) {
-        self.route.pass_over();
+    fn find_leader(&mut self, cluster: ClusterId) -> Option<Receiver<Box<dyn Link>>> {
+        // A Unix socket cannot break silently, and a snapshot lasts only as long as its connection.
+        let may_help = !matches!(self.route.address(), Address::Unix(_)) && !self.options.snapshot;
+        may_help.then(|| self.connect_in_background(cluster, false))
     }
 
     fn sleep(&mut self, span: Duration) {

@@ -11,7 +11,7 @@ use plurix_memory::{Error as MemoryError, View};
 use plurix_net::datagrams::digest;
 use plurix_net::{Address, FOREVER, Listener};
 use plurix_protocol::team::{KeeperSettings, Peer, Settings};
-use plurix_wire::{Rank, Snooping};
+use plurix_wire::{Incarnation, Rank, Snooping};
 
 use super::courier::Courier;
 use super::engine::{Engine, Ties};
@@ -19,12 +19,16 @@ use super::keeper::{LineClient, Mailbox};
 use super::mesh::Meeting;
 use super::record::{self, Formation};
 use super::recovery_line::{LineOptions, Lines};
+use super::watchdog::{Warnings, Watchdog};
 use super::{TeamError, TeamOptions};
 use crate::error::{ErrorKind, Result};
 use crate::station::Station;
 
 /// While stations meet, it is looked this often whether the team is still the same.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
+
+/// An incomplete team reports what it is waiting for after this time.
+const REPORT_AFTER: Duration = Duration::from_secs(5);
 
 /// What is written before a cut is mostly read behind it: so for one part in so many of the time from one line to the next, the page
 /// server may hear it pass before it is named.
@@ -35,6 +39,8 @@ pub(super) struct Door {
     listener: Listener,
     /// What the others are told.
     address: Address,
+    /// The incarnation in which the station takes part. A later one is fenced.
+    pub(super) incarnation: Incarnation,
 }
 
 impl Door {
@@ -53,22 +59,41 @@ impl Door {
             }
             None => SocketAddr::new(host, 0).into(),
         };
-        Self::bind(station, &address, host)
+        // The task belongs to the incarnation that claimed it, which may have ended already.
+        let claim = station.activities.claim;
+        let incarnation = claim.map_or_else(|| station.incarnation(), |claim| claim.incarnation);
+        Self::bind(station, &address, host, incarnation)
     }
 
-    fn bind(station: &Station, address: &Address, host: IpAddr) -> Result<Self> {
+    fn bind(
+        station: &Station,
+        address: &Address,
+        host: IpAddr,
+        incarnation: Incarnation,
+    ) -> Result<Self> {
         let credentials = station.shared.driver().options().credentials.clone();
         let bound = Listener::check(address, &credentials).and_then(|()| Listener::bind(address));
         let listener = bound.map_err(|error| TeamError::Listen(Arc::new(error)))?;
         let address = listener.address().map_err(TeamError::from)?.at(host);
-        Ok(Self { listener, address })
+        Ok(Self {
+            listener,
+            address,
+            incarnation,
+        })
     }
 
     /// Makes it one that `other` can reach, a station of another machine.
     fn face(&mut self, station: &Station, team: &TeamOptions, other: &Address) -> Result<()> {
         let host = other.own_host().map_err(TeamError::from)?;
         match &team.listen {
-            None => *self = Self::bind(station, &SocketAddr::new(host, 0).into(), host)?,
+            None => {
+                *self = Self::bind(
+                    station,
+                    &SocketAddr::new(host, 0).into(),
+                    host,
+                    self.incarnation,
+                )?
+            }
             Some(_) => self.address = self.listener.address().map_err(TeamError::from)?.at(host),
         }
         match self.address.is_local() {
@@ -144,17 +169,22 @@ pub(super) fn connect(
             deadline,
         };
         let mut looked = Instant::now();
-        let still = || {
+        let mut watchdog = Watchdog::new(station.shared.driver().watch(), &team.name, &formation);
+        let still = |connected: &[Rank]| {
             if looked.elapsed() < LOOK_AGAIN {
                 return Ok(true);
             }
             looked = Instant::now();
             station.latest()?;
-            let now = record::enlist(station, team, &door.address)?;
+            watchdog.check_meeting(connected)?;
+            let now = record::enlist(station, team, &door.address, door.incarnation)?;
             Ok(now.as_ref() == Some(&formation))
         };
         if let Some(links) = meeting.meet(still)? {
             break (formation, links);
+        }
+        if Instant::now() > deadline {
+            return Err(TeamError::Absent(Rank(team.stations - 1)).into());
         }
     };
     let mailbox = Mailbox::new().map_err(ErrorKind::system)?;
@@ -188,7 +218,8 @@ pub(super) fn line_client(
         cluster: station.cluster(),
         credentials: options.credentials,
         patience: options.patience,
-        incarnation: station.incarnation(),
+        session: station.shared.driver().watch(),
+        incarnation: formation.incarnations[usize::from(formation.rank)],
         generation: station.generation(),
         settings: KeeperSettings {
             team: formation.team,
@@ -208,11 +239,13 @@ fn form(
     door: &mut Door,
     deadline: Instant,
 ) -> Result<Formation> {
+    let begun = Instant::now();
+    let mut warnings = Warnings::new(station.shared.driver().watch(), &team.name);
     loop {
-        let mut formation = record::enlist(station, team, &door.address)?;
+        let mut formation = record::enlist(station, team, &door.address, door.incarnation)?;
         if formation.is_none() {
             // It may have entered just now, and be the last one: nobody else would bring it any news.
-            formation = record::enlist(station, team, &door.address)?;
+            formation = record::enlist(station, team, &door.address, door.incarnation)?;
         }
         if let Some(formation) = formation {
             let mut addresses = formation.addresses.iter();
@@ -228,6 +261,14 @@ fn form(
         }
         if Instant::now() > deadline {
             return Err(TeamError::Absent(Rank(team.stations - 1)).into());
+        }
+        if begun.elapsed() > REPORT_AFTER {
+            let missing = station.transaction(|tx| record::vacancies(tx, &team.name))?;
+            let text = format!(
+                "waiting for {missing} of {} stations to join",
+                team.stations
+            );
+            warnings.set(Some(text), None);
         }
         station.wait_for_news(LOOK_AGAIN)?;
         station.latest()?;

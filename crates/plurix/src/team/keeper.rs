@@ -6,8 +6,8 @@
 //!          ◄── collects, a few pages at a time ──┘ ◄── Taken, Refused, Pages ─────┘
 //! ```
 //!
-//! What the protocol does not decide is here: that connections are tried again until the page server has
-//! been away for longer than stations are patient, and how much is collected at a time.
+//! This driver adds what the protocol leaves open: retries with a back-off, a [`ConnectionMonitor`]
+//! for connections that fail silently, and the number of pages that are collected at a time.
 
 use std::collections::VecDeque;
 use std::os::fd::{AsFd, OwnedFd};
@@ -16,7 +16,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use plurix_net::handshake::{Client, ConnectError};
-use plurix_net::{Connection, Credentials, FOREVER, NetError, Route};
+use plurix_net::{Connection, Credentials, FOREVER, NetError, Route, Traffic};
+use plurix_protocol::Time;
+use plurix_protocol::team::liveness::{ConnectionAction, ConnectionMonitor};
 use plurix_protocol::team::{Job, Keeper, KeeperCommand, KeeperSettings};
 use plurix_wire::message::recovery_line::{LineAnswer, LineRequest, RecoveryLine};
 use plurix_wire::message::{Life, ToLeader, ToStation};
@@ -25,15 +27,19 @@ use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
 use super::TeamError;
 use super::engine::Engine;
-use crate::admin::exchange;
-use crate::session::HANDSHAKE_MAX;
+use super::waits::ns;
+use crate::admin::hear;
+use crate::session::{HANDSHAKE_MAX, SessionWatch};
 
 /// Pages that are collected at a time: some 20 µs, for which a worker may have to wait.
 const COLLECTED: usize = 64;
 /// Where stations have the same memory, a part may have to wait until others have copied theirs.
 const PAUSE_OF_OTHERS: Duration = Duration::from_millis(1);
-/// Between two attempts to reach the page server.
-const PAUSE: Duration = Duration::from_millis(5);
+/// Minimum and maximum pause between two attempts to reach the page server.
+const RETRY_MIN: Duration = Duration::from_millis(5);
+const RETRY_MAX: Duration = Duration::from_millis(100);
+/// Interval between two checks of a connection's liveness.
+const CHECK_PERIOD: Duration = Duration::from_millis(50);
 
 /// Where the engine leaves jobs.
 #[derive(Debug, Clone)]
@@ -93,6 +99,7 @@ pub(super) struct LineClient {
     pub(super) credentials: Credentials,
     /// How long the page server may be away.
     pub(super) patience: Duration,
+    pub(super) session: SessionWatch,
     pub(super) incarnation: Incarnation,
     pub(super) generation: Generation,
     pub(super) settings: KeeperSettings,
@@ -101,7 +108,9 @@ pub(super) struct LineClient {
 }
 
 impl LineClient {
-    fn connect(&self) -> Result<Connection, ConnectError> {
+    fn connect(&self) -> Result<(Connection, Liveness), ConnectError> {
+        // Read first: if the leader changes during the attempt, this connection may be to the old one.
+        let term = self.session.view().term;
         let client = Client {
             credentials: &self.credentials,
             cluster: Some(self.cluster),
@@ -109,7 +118,15 @@ impl LineClient {
             timeout: HANDSHAKE_MAX,
             reads_only: false,
         };
-        Ok(self.route.connect(&client)?.0)
+        let (connection, _) = self.route.connect(&client)?;
+        let liveness = Liveness {
+            monitor: ConnectionMonitor::new(Time(0), self.session.failure_timeout(), term),
+            opened: Instant::now(),
+            checked: Instant::now(),
+            traffic: connection.traffic(),
+            was_full: false,
+        };
+        Ok((connection, liveness))
     }
 
     fn request(&self, request: LineRequest) -> ToLeader {
@@ -118,12 +135,12 @@ impl LineClient {
 
     /// What the page server calls the team that begins, and its newest line.
     pub(super) fn ask(&self) -> Result<(u64, Option<RecoveryLine>), TeamError> {
-        let deadline = Instant::now() + self.patience.min(FOREVER);
+        let begun = Instant::now();
+        let deadline = begun + self.patience.min(FOREVER);
         loop {
-            let answer = self.connect().and_then(|mut connection| {
-                let question = self.request(LineRequest::Ask(self.settings.team));
+            let answer = self.connect().and_then(|(connection, liveness)| {
                 let address = self.route.address();
-                exchange(&mut connection, &question, deadline)
+                self.ask_on(connection, liveness, deadline)
                     .map_err(|source| ConnectError::Broken { address, source })
             });
             match answer {
@@ -134,7 +151,7 @@ impl LineClient {
                     return Err(TeamError::LineLost(why));
                 }
                 Err(error) if error.is_passing() && Instant::now() < deadline => {
-                    std::thread::sleep(PAUSE);
+                    std::thread::sleep(retry_pause(begun));
                 }
                 Err(error) => return Err(TeamError::Connect(Arc::new(error))),
                 Ok(_) => {
@@ -142,6 +159,67 @@ impl LineClient {
                     return Err(TeamError::Connect(Arc::new(error)));
                 }
             }
+        }
+    }
+
+    /// Sends the question of [`ask`](Self::ask). Returns `None` if `deadline` passes without an answer.
+    fn ask_on(
+        &self,
+        mut connection: Connection,
+        mut liveness: Liveness,
+        deadline: Instant,
+    ) -> Result<Option<ToStation>, NetError> {
+        connection.queue(&self.request(LineRequest::Ask(self.settings.team)))?;
+        while Instant::now() < deadline {
+            match hear(
+                &mut connection,
+                Instant::now() + CHECK_PERIOD,
+                Connection::next,
+            )? {
+                None | Some(ToStation::RecoveryLine(LineAnswer::Pong)) => {}
+                answer => return Ok(answer),
+            }
+            liveness.check(&mut connection, self)?;
+        }
+        Ok(None)
+    }
+}
+
+/// The pause before the next attempt to connect, in an outage that began at `since`.
+fn retry_pause(since: Instant) -> Duration {
+    (since.elapsed() / 8).clamp(RETRY_MIN, RETRY_MAX)
+}
+
+/// Feeds the traffic of one connection to its [`ConnectionMonitor`].
+struct Liveness {
+    monitor: ConnectionMonitor,
+    opened: Instant,
+    checked: Instant,
+    /// The connection's traffic at the previous check.
+    traffic: Traffic,
+    /// The socket's send buffer was full at the previous check.
+    was_full: bool,
+}
+
+impl Liveness {
+    /// Queues a ping if one is due, and fails if the connection must be replaced.
+    fn check(&mut self, connection: &mut Connection, client: &LineClient) -> Result<(), NetError> {
+        if self.checked.elapsed() < CHECK_PERIOD {
+            return Ok(());
+        }
+        self.checked = Instant::now();
+        let now = Time(ns(self.opened.elapsed()));
+        let before = std::mem::replace(&mut self.traffic, connection.traffic());
+        // A buffer with free space accepts bytes even if the peer is gone; a full one does not.
+        let was_full = std::mem::replace(&mut self.was_full, connection.is_sending());
+        if self.traffic.received > before.received || (was_full && self.traffic.sent > before.sent)
+        {
+            self.monitor.progressed(now);
+        }
+        match self.monitor.tick(now, &client.session.view()) {
+            None => Ok(()),
+            Some(ConnectionAction::Ping) => connection.queue(&client.request(LineRequest::Ping)),
+            Some(ConnectionAction::Reconnect) => Err(NetError::Closed),
         }
     }
 }
@@ -153,8 +231,10 @@ pub(super) struct Driver<'e> {
     client: &'e LineClient,
     keeper: Keeper,
     connection: Option<Connection>,
-    /// Since when there is none.
-    away: Instant,
+    /// Set together with `connection`.
+    liveness: Option<Liveness>,
+    /// When the first of the current series of attempts to connect failed.
+    failing_since: Option<Instant>,
     /// When the pages of the last cut may be collected.
     due: Instant,
 }
@@ -167,7 +247,8 @@ impl<'e> Driver<'e> {
             client,
             keeper: Keeper::new(client.settings),
             connection: None,
-            away: Instant::now(),
+            liveness: None,
+            failing_since: None,
             due: Instant::now(),
         }
     }
@@ -187,12 +268,14 @@ impl<'e> Driver<'e> {
                 continue;
             }
             if self.connection.is_none() && !self.reconnect() {
-                self.sleep(Some(PAUSE));
+                self.sleep(Some(self.failing_since.map_or(RETRY_MIN, retry_pause)));
                 continue;
             }
             match self.exchange() {
                 Ok(true) => {}
-                Ok(false) => self.sleep(self.pause()),
+                Ok(false) => {
+                    self.sleep(Some(self.pause().unwrap_or(CHECK_PERIOD).min(CHECK_PERIOD)))
+                }
                 Err(_) => self.disconnect(),
             }
         }
@@ -204,6 +287,9 @@ impl<'e> Driver<'e> {
             return Ok(false);
         };
         let received = connection.receive()?;
+        if let Some(liveness) = &mut self.liveness {
+            liveness.check(connection, self.client)?;
+        }
         while let Some(answer) = match &mut self.connection {
             Some(connection) => connection.next::<ToStation>()?,
             None => None,
@@ -287,22 +373,23 @@ impl<'e> Driver<'e> {
     }
 
     fn disconnect(&mut self) {
-        self.connection = None;
-        self.away = Instant::now();
+        (self.connection, self.liveness) = (None, None);
         self.keeper.disconnected();
     }
 
     /// Tries to reach the page server.
     fn reconnect(&mut self) -> bool {
         match self.client.connect() {
-            Ok(connection) => {
-                self.connection = Some(connection);
+            Ok((connection, liveness)) => {
+                (self.connection, self.liveness) = (Some(connection), Some(liveness));
+                self.failing_since = None;
                 self.keeper.connected();
                 self.carry_out();
                 true
             }
             Err(error) => {
-                if !error.is_passing() || self.away.elapsed() > self.client.patience {
+                let since = *self.failing_since.get_or_insert_with(Instant::now);
+                if !error.is_passing() || since.elapsed() > self.client.patience {
                     self.give_up(TeamError::Connect(Arc::new(error)));
                 }
                 false

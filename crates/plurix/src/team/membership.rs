@@ -8,11 +8,12 @@
 //! ```
 
 use std::ops::Range;
-use std::sync::mpsc::Sender;
+use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 
 use plurix_protocol::team::Consistency;
+use plurix_wire::Incarnation;
 use plurix_wire::message::recovery_line::{LineRefusal, RecoveryLine};
 use tracing::{info, warn};
 
@@ -24,6 +25,7 @@ use super::region::RegionRecord;
 use super::run::{data_name, set_up};
 use super::steps::{self, Steps};
 use super::untyped::Untyped;
+use super::watchdog::Watchdog;
 use super::workers::Care;
 use super::{TeamError, TeamOptions, common, logging};
 use crate::error::{Error, ErrorKind, OrCorrupt as _, Result, is_of_station};
@@ -45,6 +47,8 @@ pub(super) struct Membership<'t> {
     service: Option<JoinHandle<()>>,
     /// Those that end with the formation.
     threads: Vec<JoinHandle<()>>,
+    /// Dropping it stops the watchdog.
+    watchdog: Option<Sender<()>>,
 }
 
 impl<'t> Membership<'t> {
@@ -66,7 +70,13 @@ impl<'t> Membership<'t> {
             door,
             service: None,
             threads: Vec::new(),
+            watchdog: None,
         }
+    }
+
+    /// The incarnation in which this station takes part.
+    pub(super) fn incarnation(&self) -> Incarnation {
+        self.door.incarnation
     }
 
     /// The workers of this station.
@@ -110,6 +120,7 @@ impl<'t> Membership<'t> {
     }
 
     fn end_threads(&mut self) {
+        self.watchdog = None;
         self.engine.with(|core| core.lines.mailbox().end());
         for thread in self.threads.drain(..) {
             // A panic there has been printed; there is nothing to add.
@@ -122,6 +133,11 @@ impl<'t> Membership<'t> {
         let (team, formation) = (self.team, &self.formation);
         let (rank, size) = (formation.rank, formation.size());
         info!(target: "plurix::team", team = team.name, rank, size, "the team has formed");
+        let watchdog = Watchdog::new(station.shared.driver().watch(), &team.name, formation);
+        let (stop, stopped) = channel();
+        self.watchdog = Some(stop);
+        let watch = move |engine: &Engine| watchdog.run(engine, &stopped);
+        self.threads.push(self.spawn("plurix-watchdog", watch)?);
         let client = form::line_client(station, formation, team);
         if let Some(client) = client.clone() {
             let mailbox = self.engine.with(|core| core.lines.mailbox().clone());

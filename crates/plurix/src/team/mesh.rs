@@ -2,6 +2,7 @@
 //! those before it.
 
 use std::sync::Arc;
+use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use plurix_net::handshake::{Client, ConnectError, Progress, ServerHandshake, connect};
@@ -12,15 +13,15 @@ use plurix_wire::{ClusterId, Rank};
 
 use super::TeamError;
 use crate::admin::hear;
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
 use crate::session::HANDSHAKE_MAX;
 
-/// A stranger on the port may hold up a station for so long.
-const STRANGER_MAX: Duration = Duration::from_secs(1);
 /// A station on this machine that cannot be reached for so long, and lives, is on another one: it has found the
 /// page server through a tunnel.
 const ABSENT_MAX: Duration = Duration::from_secs(3);
 const LOOK_AGAIN: Duration = Duration::from_millis(1);
+/// Maximum pause between two attempts to connect to a station.
+const RETRY_MAX: Duration = Duration::from_millis(100);
 
 /// Connections to the stations of a team, by rank; there is none to oneself.
 pub(super) type Links = Vec<Option<Connection>>;
@@ -42,21 +43,25 @@ pub(super) struct Meeting<'a> {
 }
 
 impl Meeting<'_> {
-    /// Connects to all others; the answer has a connection at each rank but its own. `None` if the team
-    /// is another one by now, as one of them, or `is_current`, tells.
+    /// Connects to all other stations, and returns a connection for each rank except its own.
+    ///
+    /// `is_current` is called during every wait, with the ranks that are connected so far. If it
+    /// returns `false`, or if a peer belongs to another membership epoch, the result is `None`.
     pub(super) fn meet(
         &self,
-        mut is_current: impl FnMut() -> Result<bool>,
+        mut is_current: impl FnMut(&[Rank]) -> Result<bool>,
     ) -> Result<Option<Links>> {
+        let mut connected = Vec::new();
         let size = self.addresses.len();
         let mut links = Links::new();
         links.resize_with(size, || None);
         let own = usize::from(self.rank.0);
         for (rank, address) in self.addresses.iter().enumerate().take(own) {
-            match self.join(address, &mut is_current)? {
+            match self.join(address, &mut || is_current(&connected))? {
                 Some(link) => links[rank] = Some(link),
                 None => return Ok(None),
             }
+            connected.push(Rank(rank as u16));
         }
         while links[own + 1..].iter().any(Option::is_none) {
             if Instant::now() > self.deadline {
@@ -67,12 +72,15 @@ impl Meeting<'_> {
             match self.listener.accept(HANDSHAKE_BYTES_MAX) {
                 // Whoever fails to say who it is, is none of the team.
                 Ok(Some(connection)) => match self.welcome(connection) {
-                    Ok(Some((rank, link))) => links[rank] = Some(link),
+                    Ok(Some((rank, link))) => {
+                        links[rank] = Some(link);
+                        connected.push(Rank(rank as u16));
+                    }
                     // Those of a newer team ask again at once, so there may never be a pause in which to learn of it.
-                    _ if !is_current()? => return Ok(None),
+                    _ if !is_current(&connected)? => return Ok(None),
                     _ => {}
                 },
-                Ok(None) if !is_current()? => return Ok(None),
+                Ok(None) if !is_current(&connected)? => return Ok(None),
                 Ok(None) => std::thread::sleep(LOOK_AGAIN),
                 Err(source) => return Err(TeamError::from(source).into()),
             }
@@ -95,7 +103,18 @@ impl Meeting<'_> {
         };
         let begin = Instant::now();
         let mut link = loop {
-            match connect(address, &client) {
+            // In another thread, because the attempt blocks if the peer's host has crashed.
+            let (target, (sender, attempt)) = (address.clone(), channel());
+            let spawned = client.spawn(move |client| drop(sender.send(connect(&target, client))));
+            spawned.map_err(ErrorKind::system)?;
+            let outcome = loop {
+                match attempt.recv_timeout(LOOK_AGAIN) {
+                    Ok(outcome) => break outcome,
+                    Err(RecvTimeoutError::Timeout) if is_current()? => {}
+                    Err(_) => return Ok(None),
+                }
+            };
+            match outcome {
                 Ok((link, _)) => break link,
                 Err(error @ ConnectError::Unreachable { .. })
                     if address.is_local() && begin.elapsed() > ABSENT_MAX =>
@@ -106,7 +125,7 @@ impl Meeting<'_> {
                     if !is_current()? {
                         return Ok(None);
                     }
-                    std::thread::sleep(LOOK_AGAIN);
+                    std::thread::sleep((begin.elapsed() / 8).clamp(LOOK_AGAIN, RETRY_MAX));
                 }
                 Err(error) => return Err(TeamError::Connect(Arc::new(error)).into()),
             }
@@ -115,22 +134,24 @@ impl Meeting<'_> {
             team: self.team,
             rank: self.rank,
         };
-        let answer = link.queue(&introduction).and_then(|()| {
-            hear(
-                &mut link,
-                self.deadline,
-                Connection::next::<Acknowledgement>,
-            )
-        });
-        Ok(match answer {
-            Ok(Some(Acknowledgement(true))) => Some(link),
-            _ => None,
-        })
+        if link.queue(&introduction).is_err() {
+            return Ok(None);
+        }
+        let deadline = (Instant::now() + HANDSHAKE_MAX).min(self.deadline);
+        while Instant::now() < deadline && is_current()? {
+            let until = Instant::now() + LOOK_AGAIN;
+            match hear(&mut link, until, Connection::next::<Acknowledgement>) {
+                Ok(Some(Acknowledgement(true))) => return Ok(Some(link)),
+                Ok(None) => {}
+                Ok(Some(Acknowledgement(false))) | Err(_) => break,
+            }
+        }
+        Ok(None)
     }
 
     /// Shakes hands with who has connected; `None` if it belongs to another team.
     fn welcome(&self, mut link: Connection) -> Result<Option<(usize, Connection)>, NetError> {
-        let deadline = (Instant::now() + STRANGER_MAX).min(self.deadline);
+        let deadline = (Instant::now() + HANDSHAKE_MAX).min(self.deadline);
         let mut handshake = ServerHandshake::new(self.cluster, self.credentials.clone());
         let accepted = hear(&mut link, deadline, |link| {
             Ok(match handshake.advance(link)? {
@@ -152,6 +173,9 @@ impl Meeting<'_> {
             team == self.team && rank > usize::from(self.rank.0) && rank < self.addresses.len();
         link.queue(&Acknowledgement(is_ours))?;
         while !link.flush()? {
+            if Instant::now() > deadline {
+                return Ok(None);
+            }
             link.wait(LOOK_AGAIN)?;
         }
         Ok(is_ours.then_some((rank, link)))
@@ -181,7 +205,7 @@ mod tests {
             addresses: &[address.clone(), address],
             deadline: Instant::now() + Duration::from_secs(60),
         };
-        assert!(meeting.meet(|| Ok(false)).unwrap().is_none());
+        assert!(meeting.meet(|_| Ok(false)).unwrap().is_none());
         let waiting = listener.accept(HANDSHAKE_BYTES_MAX).unwrap();
         assert!(waiting.is_some(), "it has not waited until nobody came");
     }

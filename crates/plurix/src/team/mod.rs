@@ -73,6 +73,7 @@ mod trace;
 mod transactional;
 mod untyped;
 mod waits;
+mod watchdog;
 mod worker;
 mod workers;
 

@@ -53,6 +53,8 @@ pub(super) struct Formation {
     /// Names this formation: it follows from the lives of its stations.
     pub(super) key: u64,
     pub(super) addresses: Vec<Address>,
+    /// The incarnation of each station, by rank.
+    pub(super) incarnations: Vec<Incarnation>,
     /// Names the team.
     pub(super) team: TeamId,
 }
@@ -126,6 +128,24 @@ fn find_place(
     Ok((record, lives, rank, place.is_some()))
 }
 
+/// Fails unless the transaction belongs to `incarnation`. A station that was declared failed rejoins
+/// the cluster as a new incarnation, which must not continue the work of the old one.
+pub(super) fn fence(tx: &Transaction<'_>, incarnation: Incarnation) -> Result<()> {
+    if tx.incarnation() == incarnation {
+        Ok(())
+    } else {
+        Err(TeamError::Fenced.into())
+    }
+}
+
+/// Number of the team's ranks that no live station holds.
+pub(super) fn vacancies(tx: &Transaction<'_>, name: &str) -> Result<usize> {
+    let lives = stations(tx, name)?.into_iter().flat_map(|team| team.lives);
+    Ok(lives
+        .filter(|life| life.is_none_or(|life| !tx.is_alive(life)))
+        .count())
+}
+
 fn is_alive(tx: &Transaction<'_>, life: u64) -> bool {
     life != 0 && tx.is_alive(Incarnation(life))
 }
@@ -136,12 +156,14 @@ pub(super) fn enlist(
     station: &mut Station,
     team: &TeamOptions,
     address: &Address,
+    incarnation: Incarnation,
 ) -> Result<Option<Formation>> {
     let text = address.to_string();
     if text.len() > ADDRESS_BYTES_MAX {
         return Err(TeamError::LongAddress(text).into());
     }
     station.transaction(|tx| {
+        fence(tx, incarnation)?;
         let (record, lives, rank, is_in) = find_place(tx, team)?;
         let slot = &tx.get(record)?.slots[rank];
         if !is_in || slot.address_bytes == 0 || address_of(slot)? != *address {
@@ -170,16 +192,19 @@ pub(super) fn enlist(
         let addresses = living.iter().map(|at| address_of(&record_now.slots[*at]));
         let addresses = addresses.collect::<Result<_>>()?;
         let before = living.iter().filter(|at| **at < rank);
-        let lives = living.iter().map(|at| lives[*at]);
-        let key = lives.fold(0xcbf2_9ce4_8422_2325, |hash: u64, life| {
-            (hash ^ life).wrapping_mul(0x0100_0000_01b3)
-        });
+        let incarnations: Vec<_> = living.iter().map(|at| Incarnation(lives[*at])).collect();
+        let key = incarnations
+            .iter()
+            .fold(0xcbf2_9ce4_8422_2325, |hash: u64, life| {
+                (hash ^ life.0).wrapping_mul(0x0100_0000_01b3)
+            });
         let rank = before.count() as u16;
         Ok(Some(Formation {
             rank,
             key,
             addresses,
             team: lifecycle::id(tx, &team.name)?.or_corrupt("team")?,
+            incarnations,
         }))
     })
 }

@@ -55,6 +55,8 @@ pub(super) struct Lines {
     last: Instant,
     /// The next one shall not wait for its time.
     is_urgent: bool,
+    /// The most recent checkpoint was abandoned.
+    has_failed: bool,
     succession: Succession,
     /// Lines that were taken.
     pub(super) taken: u64,
@@ -76,6 +78,7 @@ impl Lines {
             mailbox,
             last: Instant::now(),
             is_urgent: false,
+            has_failed: false,
             succession: Succession::default(),
             taken: 0,
             pages: 0,
@@ -125,6 +128,22 @@ impl Lines {
         self.is_urgent |= !self.succession.is_running();
     }
 
+    /// The checkpoint interval, or `None` if the team takes no checkpoints.
+    pub(super) fn interval(&self) -> Option<Duration> {
+        self.options.map(|options| options.every)
+    }
+
+    /// Why an overdue checkpoint is not complete.
+    pub(super) fn obstacle(&self) -> &'static str {
+        if self.has_failed {
+            "the last attempt was abandoned; check the page server's disk space and its connections"
+        } else if self.succession.is_running() {
+            "waiting for the page server to receive and store the pages"
+        } else {
+            "waiting for all workers to reach a barrier at which a checkpoint can be taken"
+        }
+    }
+
     /// Whether workers are to wait for the line under way.
     pub(super) fn holds_up(&self) -> bool {
         self.succession.is_running() && self.options.is_some_and(LineOptions::is_blocking)
@@ -147,6 +166,7 @@ impl Lines {
     /// The line of this cut is in the heap as this commit; or nowhere.
     pub(super) fn end(&mut self, cut: Cut, number: Option<CommitNumber>, overheard: u64) {
         self.succession.end(cut, number);
+        self.has_failed = number.is_none();
         debug!(
             target: "plurix::team",
             ordinal = cut.ordinal,

@@ -24,15 +24,25 @@ use super::reporter::{Counted, Reporter};
 use super::steps::Stepper;
 use super::untyped::{Kept, Typed, Untyped};
 use super::waits::{WaitClock, Waits, ns};
+use super::watchdog::Warnings;
 use super::worker::{Memory, OnPages};
 use super::workers::{self, Ran};
 use super::{
     Program, Setup, TeamError, TeamOptions, Turn, Worker, form, record, statistics, transactional,
 };
-use crate::error::{ErrorKind, OrCorrupt as _, Result};
+use crate::error::{Error, ErrorKind, OrCorrupt as _, Result};
 use crate::session::Options;
 use crate::station::Station;
 use crate::transaction::Transaction;
+
+/// A team that fails within this time and without a checkpoint has made no progress.
+const QUICK_RESTART: Duration = Duration::from_secs(2);
+/// Number of consecutive restarts without progress before the back-off begins.
+const IMMEDIATE_RESTARTS: u32 = 20;
+/// Each further restart waits this much longer.
+const BACK_OFF_STEP: Duration = Duration::from_millis(50);
+/// Number of consecutive restarts without progress after which the team gives up.
+const QUICK_RESTARTS_MAX: u32 = 60;
 
 /// What became of a team, as one station sees it.
 #[derive(Debug)]
@@ -155,12 +165,39 @@ impl Station {
         if team.consistency == Some(Consistency::Transactional) {
             return transactional::run(self, team, program, finish);
         }
+        loop {
+            let answer = self.run_incarnation(team, program, finish);
+            match answer.as_ref().map_err(Error::kind) {
+                // A task's claim ended with the incarnation. Otherwise the new one may take a free rank.
+                Err(ErrorKind::Team(why))
+                    if matches!(**why, TeamError::Fenced) && self.activities.claim.is_none() =>
+                {
+                    warn!(target: "plurix::team", team = team.name, "{why}");
+                    self.latest()?;
+                }
+                // The end of the membership is what tells the other stations to continue.
+                Err(ErrorKind::Team(why)) if matches!(**why, TeamError::Excluded { .. }) => {
+                    self.departure().leave();
+                    return answer;
+                }
+                _ => return answer,
+            }
+        }
+    }
+
+    /// Takes part in the team for as long as this station's current incarnation lasts.
+    fn run_incarnation(
+        &mut self,
+        team: &TeamOptions,
+        program: &dyn Untyped,
+        finish: &mut Finish<'_>,
+    ) -> Result<Report<Kept>> {
         let mut door = form::Door::open(self, team)?;
-        let (mut restarts, mut giving_back) = (0, None);
+        let (mut restarts, mut quick_restarts, mut giving_back) = (0, 0, None);
         let mut log = team.logging.map(Log::new);
         loop {
             let (engine, formation) = form::gather(self, team, &mut door, giving_back.take())?;
-            let engine = Arc::new(engine);
+            let (engine, formed) = (Arc::new(engine), Instant::now());
             if let Some(log) = log.take() {
                 engine.with(|core| core.peer.keep_log(log));
             }
@@ -173,16 +210,37 @@ impl Station {
             );
             let answer = live(self, &mut member, finish);
             member.end(answer.as_ref().err());
-            match answer {
-                Err(error) if is_loss(&error) => {
-                    warn!(target: "plurix::team", team = team.name, %error, "the team forms anew");
-                    restarts += 1;
-                    log = engine.with(|core| core.peer.take_log());
-                    giving_back = Some(give_back(engine)?);
-                }
+            let error = match answer {
+                Err(error) if is_loss(&error) => error,
                 answer => return answer,
-            }
+            };
+            warn!(target: "plurix::team", team = team.name, %error, "the team forms anew");
+            restarts += 1;
+            let has_checkpoint = engine.with(|core| core.lines.taken > 0);
+            let has_progressed = has_checkpoint || formed.elapsed() > QUICK_RESTART;
+            quick_restarts = if has_progressed {
+                0
+            } else {
+                quick_restarts + 1
+            };
+            log = engine.with(|core| core.peer.take_log());
+            giving_back = Some(give_back(engine)?);
+            self.back_off(team, quick_restarts, &error)?;
         }
+    }
+
+    /// Pauses after the team has failed `restarts` times in a row without progress, or gives up.
+    fn back_off(&self, team: &TeamOptions, restarts: u32, error: &Error) -> Result<()> {
+        if restarts >= QUICK_RESTARTS_MAX {
+            let last = error.to_string().into();
+            return Err(TeamError::RestartLimit { restarts, last }.into());
+        }
+        if let Some(excess @ 1..) = restarts.checked_sub(IMMEDIATE_RESTARTS) {
+            let mut warnings = Warnings::new(self.shared.driver().watch(), &team.name);
+            warnings.set(Some(format!("restarting repeatedly: {error}")), None);
+            std::thread::sleep(BACK_OFF_STEP * excess);
+        }
+        Ok(())
     }
 }
 
@@ -235,6 +293,7 @@ fn live(
         kept_phases: core.peer.log().map_or(0, Log::kept),
     });
     station.transaction(|tx| {
+        record::fence(tx, member.incarnation())?;
         finish(tx, &report)?;
         record::end(tx, &team.name)
     })?;
@@ -303,8 +362,8 @@ fn run_workers(
 }
 
 /// Why workers failed, if some did: all that follows from the end of the team has that for its cause.
-fn cause<T>(failed: Vec<Result<T>>, engine: &Engine) -> Option<crate::Error> {
-    let is_consequence = |error: &crate::Error| matches!(error.kind(), ErrorKind::Team(why) if matches!(**why, TeamError::WorkerFailed));
+fn cause<T>(failed: Vec<Result<T>>, engine: &Engine) -> Option<Error> {
+    let is_consequence = |error: &Error| matches!(error.kind(), ErrorKind::Team(why) if matches!(**why, TeamError::WorkerFailed));
     let mut errors: Vec<_> = failed.into_iter().filter_map(Result::err).collect();
     match engine.with(|core| core.failure().cloned()) {
         Some(why) if !matches!(why, TeamError::WorkerFailed) => Some(why.into()),

@@ -27,7 +27,7 @@ fn the_last_word_reaches_a_peer_that_is_behind_and_talks_on() {
     let dir = tempfile::tempdir().unwrap();
     let tcp = "127.0.0.1:0".parse().unwrap();
     let mut options = ServerOptions::new(dir.path().join("heap"), tcp);
-    options.silence_max = PATIENCE;
+    options.failure_timeout = PATIENCE;
     let server = PageServer::open(options).unwrap();
     let (addresses, stop) = (server.addresses(), server.stop_handle());
     let [unix, Address::Tcp(tcp)] = &addresses[..] else {

@@ -365,7 +365,7 @@ fn whoever_is_patient_may_be_so_for_ever() {
     let word = Ptr::<u64>::at(1 << 34);
     let mut options = ClusterOptions::new(1);
     let (server, station) = (&mut options.server, &mut options.station);
-    (server.token_max, server.silence_max, server.spin) = (EVER, EVER, EVER);
+    (server.token_max, server.failure_timeout, server.spin) = (EVER, EVER, EVER);
     server.checkpoint.iter_mut().for_each(|it| it.every = EVER);
     (station.patience, station.log_full_patience) = (EVER, EVER);
     (station.spin, station.freshness) = (EVER, EVER);

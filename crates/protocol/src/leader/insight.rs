@@ -58,4 +58,12 @@ impl Leader {
         let slot = self.members.of_incarnation(incarnation)?;
         self.members.get(slot).connection()
     }
+
+    /// The team warning that `incarnation` reported most recently.
+    #[must_use]
+    pub fn team_warning(&self, incarnation: Incarnation) -> Option<&str> {
+        let slot = self.members.of_incarnation(incarnation)?;
+        let numbers = self.members.get(slot).numbers.as_ref()?;
+        numbers.team.warning.as_deref()
+    }
 }

@@ -84,6 +84,9 @@ use token::Token;
 pub enum Event {
     /// A message arrived on this connection.
     Message(ConnectionId, ToLeader),
+    /// A part of a message arrived on this connection. On a slow link, a large commit can delay
+    /// the heartbeats after it for longer than the failure timeout.
+    Receiving(ConnectionId),
     /// A connection ended.
     Closed {
         /// Which.
@@ -306,6 +309,11 @@ impl Leader {
         }
         match event {
             Event::Message(connection, message) => self.hear(now, connection, message),
+            Event::Receiving(connection) => {
+                if let Some(slot) = self.members.of_connection(connection) {
+                    self.members.heard(slot, now);
+                }
+            }
             Event::Closed { connection, died } => self.closed(now, connection, died),
             Event::Logged(through) => self.logged(through),
             Event::Durable(through) => self.durable_through(now, through),

@@ -234,8 +234,16 @@ impl Leader {
             self.cuts.push((self.generation, self.number));
             self.append(Body::Generation);
         }
+        // No leader has heard the members during the election. Counting that time lets a station
+        // that crashed with the old leader be removed as quickly as any other.
+        let election = self
+            .settings
+            .election_timeout
+            .0
+            .min(self.settings.resume_max.0 / 2);
+        let since = Aside(Time(now.0.saturating_sub(election)));
         for slot in self.members.slots() {
-            self.members.relink(slot, Link::Lost { since: Aside(now) });
+            self.members.relink(slot, Link::Lost { since });
         }
         self.begin_keeping(now);
     }

@@ -51,6 +51,8 @@ pub struct Settings {
     pub silence_max: Span,
     /// A station whose connection was lost, without proof that it died, may resume this long.
     pub resume_max: Span,
+    /// Time that passes without a leader before this one is elected; zero for a single page server.
+    pub election_timeout: Span,
     /// A member hears from the leader at least this often.
     pub heartbeat: Span,
     /// Changes that nobody waits for are held back this long, to be sent together.
@@ -91,6 +93,7 @@ impl Settings {
             token_bytes_max: 64 << 20,
             silence_max: Span::from_millis(2_000),
             resume_max: Span::from_millis(2_000),
+            election_timeout: Span(0),
             heartbeat: Span::from_millis(100),
             stream_delay: Span::from_micros(300),
             checkpoint: None,

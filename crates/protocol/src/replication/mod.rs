@@ -66,9 +66,17 @@ pub struct Settings {
 
 impl Default for Settings {
     fn default() -> Self {
+        Self::with_election_timeout(Span::from_millis(600))
+    }
+}
+
+impl Settings {
+    /// The default settings for followers that start an election after `timeout` without a leader.
+    #[must_use]
+    pub fn with_election_timeout(timeout: Span) -> Self {
         Self {
-            heartbeat: Span::from_millis(100),
-            silence_max: Span::from_millis(600),
+            heartbeat: Span(timeout.0 / 6).min(Span::from_millis(100)),
+            silence_max: timeout,
             log_bytes_max: 64 << 20,
             append_bytes_max: 1 << 20,
         }

@@ -480,6 +480,13 @@ impl Peers {
         Some((connection.kind(), connection.traffic()))
     }
 
+    /// Connections that have received a part of a message since the previous call.
+    pub(super) fn receiving(&mut self) -> Vec<ConnectionId> {
+        let peers = self.peers.iter_mut();
+        let ids = peers.filter_map(|(id, peer)| peer.connection.is_receiving().then_some(*id));
+        ids.collect()
+    }
+
     /// Whether the connection can take a message now.
     pub(super) fn is_ready(&self, id: ConnectionId) -> bool {
         let peer = self.peers.get(&id);

@@ -40,6 +40,19 @@ pub struct StationNumbers {
     pub commit_latency: Latencies,
     /// How long missing pages took.
     pub miss_latency: Latencies,
+    /// Problems of the team that the station belongs to.
+    pub team: TeamHealth,
+}
+
+/// What a station reports about its team. The default value means that there is no problem.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+pub struct TeamHealth {
+    /// What the team is waiting for. The text stays the same while the cause does, so that the
+    /// leader can log each warning once.
+    pub warning: Option<String>,
+    /// Milliseconds since the team's last checkpoint if the next one is overdue, otherwise 0. Only
+    /// rank 0 reports it.
+    pub checkpoint_overdue_ms: u64,
 }
 
 /// A question about the heap; needs no session.

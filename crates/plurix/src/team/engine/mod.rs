@@ -213,6 +213,21 @@ impl Engine {
         });
     }
 
+    /// Sends a heartbeat to each of `ranks`, and returns the total bytes received from each.
+    pub(super) fn send_heartbeats(&self, ranks: &[Rank]) -> Vec<(Rank, u64)> {
+        self.with(|core| {
+            let beat = |rank: &Rank| {
+                let link = core.links[usize::from(rank.0)].as_mut()?;
+                // Queued data shows the peer as much as a heartbeat. An error shows in the next read.
+                if core.failure.is_none() && !link.is_sending() {
+                    let _ = link.send(&ToPeer::Heartbeat);
+                }
+                Some((*rank, link.traffic().received))
+            };
+            ranks.iter().filter_map(beat).collect()
+        })
+    }
+
     /// Ends the service.
     pub(super) fn end(&self) {
         self.monitor.end();

@@ -53,7 +53,7 @@ pub(super) fn write_changes(station: &mut Station, crew: &Crew, worker: usize) -
         goes_on = station.transaction(|tx| {
             let mut seat = *tx.get(place)?;
             if seat.life != crew.life.0 {
-                return Err(TeamError::Replaced.into());
+                return Err(TeamError::Fenced.into());
             }
             let Some(phase) = seat.long.checked_sub(1) else {
                 return Ok(false);

@@ -245,7 +245,7 @@ fn run_phase(
         output = None;
         waits.stop();
         if tx.get(seat)?.life != crew.life.0 {
-            return Err(TeamError::Replaced.into());
+            return Err(TeamError::Fenced.into());
         }
         beside
             .lock()

@@ -82,6 +82,6 @@ fn stand_in(
 }
 
 fn is_taken(error: &ErrorKind) -> bool {
-    use TeamError::{Full, Over, Replaced};
-    matches!(error, ErrorKind::Team(why) if matches!(**why, Full(_) | Over | Replaced))
+    use TeamError::{Fenced, Full, Over};
+    matches!(error, ErrorKind::Team(why) if matches!(**why, Full(_) | Over | Fenced))
 }

@@ -1,0 +1,66 @@
+//! Shares the state of a session with the other threads of a team's station.
+//!
+//! The thread that drives the session holds its lock while it waits, possibly for as long as the
+//! leader is away. Failure detection must not wait for that lock, so the driver publishes a copy.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use plurix_protocol::Span;
+use plurix_protocol::team::liveness::ClusterView;
+use plurix_wire::message::insight::TeamHealth;
+
+/// A handle to the published state. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct SessionWatch(Arc<Mutex<Shared>>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    view: ClusterView,
+    published: Option<Instant>,
+    failure_timeout: Span,
+    health: TeamHealth,
+}
+
+impl SessionWatch {
+    fn shared(&self) -> MutexGuard<'_, Shared> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether a thread other than the driver has a handle.
+    pub(super) fn is_watched(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
+
+    pub(super) fn publish(&self, view: ClusterView, failure_timeout: Span) {
+        let mut shared = self.shared();
+        (shared.view, shared.failure_timeout) = (view, failure_timeout);
+        shared.published = Some(Instant::now());
+    }
+
+    /// The most recently published view of the cluster.
+    pub(crate) fn view(&self) -> ClusterView {
+        let shared = self.shared();
+        // The driver publishes nothing while it is blocked in an attempt to connect.
+        let age_max = Duration::from_nanos(shared.failure_timeout.0 / 2);
+        let is_fresh = shared.published.is_some_and(|at| at.elapsed() < age_max);
+        ClusterView {
+            has_leader: shared.view.has_leader && is_fresh,
+            ..shared.view.clone()
+        }
+    }
+
+    /// The cluster's failure timeout.
+    pub(crate) fn failure_timeout(&self) -> Span {
+        self.shared().failure_timeout
+    }
+
+    /// Sets what the session reports to the leader about this station's team.
+    pub(crate) fn set_health(&self, health: TeamHealth) {
+        self.shared().health = health;
+    }
+
+    pub(super) fn health(&self) -> TeamHealth {
+        self.shared().health.clone()
+    }
+}

@@ -1,0 +1,258 @@
+//! Drives a station's [`FailureDetector`], and reports what its team is waiting for.
+//!
+//! While the team forms, the station's own thread polls a [`Watchdog`]. Afterwards a dedicated
+//! thread does, because the workers and the station's thread may all be blocked on a failed peer.
+
+use std::net::{TcpStream, ToSocketAddrs};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::time::{Duration, Instant};
+
+use plurix_net::Address;
+use plurix_protocol::Time;
+use plurix_protocol::team::liveness::{FailureDetector, Participant, PeerAction, Verdict};
+use plurix_wire::Rank;
+use plurix_wire::message::insight::TeamHealth;
+use tracing::warn;
+
+use super::TeamError;
+use super::engine::Engine;
+use super::record::Formation;
+use super::waits::ns;
+use crate::session::SessionWatch;
+
+/// Interval between two checks of the membership. It adds to the recovery time.
+const PERIOD: Duration = Duration::from_millis(20);
+/// Interval between two looks at the engine, whose lock the workers need.
+const ENGINE_PERIOD: Duration = Duration::from_millis(100);
+/// A checkpoint is overdue after two checkpoint intervals plus this time.
+const OVERDUE_GRACE: Duration = Duration::from_secs(5);
+
+/// Publishes the warnings of one team, and withdraws them when it is dropped.
+pub(super) struct Warnings {
+    pub(super) session: SessionWatch,
+    team: String,
+    current: TeamHealth,
+}
+
+impl Warnings {
+    pub(super) fn new(session: SessionWatch, team: &str) -> Self {
+        Self {
+            session,
+            team: team.to_owned(),
+            current: TeamHealth::default(),
+        }
+    }
+
+    /// Replaces the warning. `overdue` is the age of the last checkpoint if the next one is overdue.
+    pub(super) fn set(&mut self, warning: Option<String>, overdue: Option<Duration>) {
+        let health = TeamHealth {
+            warning: warning.map(|text| format!("team {}: {text}", self.team)),
+            checkpoint_overdue_ms: overdue.map_or(0, |age| age.as_millis() as u64),
+        };
+        if health == self.current {
+            return;
+        }
+        if let Some(warning) = &health.warning
+            && health.warning != self.current.warning
+        {
+            warn!(target: "plurix::team", "{warning}");
+        }
+        self.session.set_health(health.clone());
+        self.current = health;
+    }
+}
+
+impl Drop for Warnings {
+    fn drop(&mut self) {
+        self.set(None, None);
+    }
+}
+
+/// Failure detection for one membership epoch of a team.
+pub(super) struct Watchdog {
+    detector: FailureDetector,
+    warnings: Warnings,
+    rank: Rank,
+    addresses: Vec<Address>,
+    origin: Instant,
+    probes: (Sender<(Rank, bool)>, Receiver<(Rank, bool)>),
+    /// Ranks to which a heartbeat is due.
+    heartbeats: Vec<Rank>,
+}
+
+impl Watchdog {
+    pub(super) fn new(session: SessionWatch, team: &str, formation: &Formation) -> Self {
+        let mut hosts: Vec<&str> = formation.addresses.iter().map(Address::host).collect();
+        hosts.sort_unstable();
+        hosts.dedup();
+        let stations = formation.incarnations.iter().zip(&formation.addresses);
+        let participants = stations.map(|(incarnation, address)| Participant {
+            incarnation: *incarnation,
+            host: hosts.partition_point(|host| *host < address.host()) as u16,
+        });
+        let participants: Vec<_> = participants.collect();
+        let rank = Rank(formation.rank);
+        Self {
+            detector: FailureDetector::new(Time(0), session.failure_timeout(), rank, &participants),
+            warnings: Warnings::new(session, team),
+            rank,
+            addresses: formation.addresses.clone(),
+            origin: Instant::now(),
+            probes: channel(),
+            heartbeats: Vec::new(),
+        }
+    }
+
+    /// Checks the peers while the team connects. The ranks in `connected` need no probe.
+    ///
+    /// # Errors
+    /// [`TeamError::Excluded`] or [`TeamError::Fenced`] if this station must leave the team.
+    pub(super) fn check_meeting(&mut self, connected: &[Rank]) -> Result<(), TeamError> {
+        let now = self.now();
+        connected
+            .iter()
+            .for_each(|rank| self.detector.heard(now, *rank));
+        let verdict = self.tick();
+        self.heartbeats.clear();
+        let warning = self.partition();
+        self.warnings.set(warning, None);
+        match verdict {
+            Some(verdict @ (Verdict::Excluded(_) | Verdict::Fenced)) => Err(self.error(verdict)),
+            // The caller notices a failed peer in the team's record, and has its own deadline.
+            _ => Ok(()),
+        }
+    }
+
+    /// Watches the team of `engine` until it fails, or until the sender of `stop` is dropped.
+    pub(super) fn run(mut self, engine: &Engine, stop: &Receiver<()>) {
+        let mut received = vec![0; self.addresses.len()];
+        let mut checkpoints = CheckpointClock::default();
+        let mut engine_due = Instant::now();
+        while stop.recv_timeout(PERIOD) == Err(RecvTimeoutError::Timeout) {
+            if Instant::now() >= engine_due || !self.heartbeats.is_empty() {
+                engine_due = Instant::now() + ENGINE_PERIOD;
+                self.exchange_heartbeats(engine, &mut received);
+                let overdue = (self.rank == Rank(0)).then(|| checkpoints.overdue(engine));
+                let (warning, age) = overdue.flatten().unzip();
+                let warning = self.partition().or(warning);
+                self.warnings.set(warning, age);
+            }
+            match self.tick() {
+                None => {}
+                Some(Verdict::PeerFailed(rank)) if engine.with(|core| core.peer.has_left(rank)) => {
+                    self.detector.forget(rank);
+                }
+                Some(verdict) => return engine.lose(self.error(verdict)),
+            }
+        }
+    }
+
+    /// Sends the heartbeats that are due, and tells the detector which links have received bytes.
+    fn exchange_heartbeats(&mut self, engine: &Engine, received: &mut [u64]) {
+        if self.heartbeats.is_empty() {
+            return;
+        }
+        // Heartbeats are due on all links between hosts together, so these are all that matter.
+        let ranks = std::mem::take(&mut self.heartbeats);
+        for (rank, total) in engine.send_heartbeats(&ranks) {
+            if std::mem::replace(&mut received[usize::from(rank.0)], total) != total {
+                self.detector.heard(self.now(), rank);
+            }
+        }
+    }
+
+    fn tick(&mut self) -> Option<Verdict> {
+        for (rank, is_reachable) in self.probes.1.try_iter() {
+            self.detector.probed(rank, is_reachable);
+        }
+        let verdict = self
+            .detector
+            .tick(self.now(), &self.warnings.session.view());
+        while let Some(action) = self.detector.poll() {
+            match action {
+                PeerAction::Heartbeat(rank) => self.heartbeats.push(rank),
+                PeerAction::Probe(rank) => self.probe(rank),
+            }
+        }
+        verdict
+    }
+
+    /// Starts a probe. It runs in its own thread, because it blocks if the peer's host is down.
+    fn probe(&self, rank: Rank) {
+        let (address, results) = (self.address(rank).to_string(), self.probes.0.clone());
+        let timeout = Duration::from_nanos(self.warnings.session.failure_timeout().0 / 2);
+        let probe = move || {
+            let mut sockets = address.to_socket_addrs().into_iter().flatten();
+            let is_reachable = sockets.any(|it| TcpStream::connect_timeout(&it, timeout).is_ok());
+            // The team may have ended in the meantime.
+            let _ = results.send((rank, is_reachable));
+        };
+        // Without a result, the detector eventually reports the link as stalled.
+        let _ = std::thread::Builder::new()
+            .name("plurix-probe".to_owned())
+            .spawn(probe);
+    }
+
+    /// Describes the partition that this station has noticed, if there is one.
+    fn partition(&self) -> Option<String> {
+        let peer = self.address(self.detector.unreachable()?).host();
+        let own = self.address(self.rank).host();
+        Some(format!(
+            "host {own} cannot reach host {peer}, although both reach the page server; one of \
+             them will be excluded"
+        ))
+    }
+
+    fn error(&self, verdict: Verdict) -> TeamError {
+        let lost = |rank, why: &str| TeamError::Lost {
+            rank,
+            why: why.into(),
+        };
+        match verdict {
+            Verdict::PeerFailed(rank) => lost(rank, "the cluster has declared it failed"),
+            Verdict::LinkStalled(rank) => lost(rank, "its connection has stopped delivering data"),
+            Verdict::Fenced => TeamError::Fenced,
+            Verdict::Excluded(rank) => TeamError::Excluded {
+                host: self.address(self.rank).host().into(),
+                peer: self.address(rank).host().into(),
+            },
+        }
+    }
+
+    fn address(&self, rank: Rank) -> &Address {
+        &self.addresses[usize::from(rank.0)]
+    }
+
+    fn now(&self) -> Time {
+        Time(ns(self.origin.elapsed()))
+    }
+}
+
+/// Measures the running time since the team's last complete checkpoint.
+#[derive(Default)]
+struct CheckpointClock {
+    taken: u64,
+    age: Duration,
+    checked: Option<Instant>,
+}
+
+impl CheckpointClock {
+    /// If a checkpoint is overdue, returns the reason and the age of the last one.
+    fn overdue(&mut self, engine: &Engine) -> Option<(String, Duration)> {
+        let elapsed = self.checked.replace(Instant::now()).map(|at| at.elapsed());
+        // A longer gap means that the process was suspended, and no work was done.
+        self.age += elapsed.filter(|it| *it < OVERDUE_GRACE).unwrap_or_default();
+        engine.with(|core| {
+            if std::mem::replace(&mut self.taken, core.lines.taken) != self.taken {
+                self.age = Duration::ZERO;
+            }
+            let limit = core
+                .lines
+                .interval()?
+                .saturating_mul(2)
+                .saturating_add(OVERDUE_GRACE);
+            let warning = || format!("a checkpoint is overdue: {}", core.lines.obstacle());
+            (self.age > limit).then(|| (warning(), self.age))
+        })
+    }
+}
