@@ -20,7 +20,7 @@ use tracing::warn;
 
 use crate::error::{ErrorKind, Result};
 use crate::host::{Attend, Host, Service};
-use crate::session::{Departure, Driver, Interrupt, Options, Shared, System};
+use crate::session::{Departure, Driver, Interrupt, Options, SessionWatch, Shared, System};
 pub(crate) use activities::{Activities, Claim, Known};
 pub use pipeline::Commit;
 use pipeline::Pipeline;
@@ -178,6 +178,11 @@ impl Station {
     /// How the page server hears what stations of a team send each other.
     pub(crate) fn snooping(&self) -> Snooping {
         self.shared.driver().machine.snooping()
+    }
+
+    /// A handle through which other threads follow this station's session.
+    pub(crate) fn watch_session(&self) -> SessionWatch {
+        self.shared.driver().watch()
     }
 
     /// Size of the heap, in bytes.

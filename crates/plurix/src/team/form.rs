@@ -169,7 +169,7 @@ pub(super) fn connect(
             deadline,
         };
         let mut looked = Instant::now();
-        let mut watchdog = Watchdog::new(station.shared.driver().watch(), &team.name, &formation);
+        let mut watchdog = Watchdog::new(station.watch_session(), &team.name, &formation);
         let still = |connected: &[Rank]| {
             if looked.elapsed() < LOOK_AGAIN {
                 return Ok(true);
@@ -218,7 +218,7 @@ pub(super) fn line_client(
         cluster: station.cluster(),
         credentials: options.credentials,
         patience: options.patience,
-        session: station.shared.driver().watch(),
+        session: station.watch_session(),
         incarnation: formation.incarnations[usize::from(formation.rank)],
         generation: station.generation(),
         settings: KeeperSettings {
@@ -240,7 +240,7 @@ fn form(
     deadline: Instant,
 ) -> Result<Formation> {
     let begun = Instant::now();
-    let mut warnings = Warnings::new(station.shared.driver().watch(), &team.name);
+    let mut warnings = Warnings::new(station.watch_session(), &team.name);
     loop {
         let mut formation = record::enlist(station, team, &door.address, door.incarnation)?;
         if formation.is_none() {

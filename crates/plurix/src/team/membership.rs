@@ -133,7 +133,7 @@ impl<'t> Membership<'t> {
         let (team, formation) = (self.team, &self.formation);
         let (rank, size) = (formation.rank, formation.size());
         info!(target: "plurix::team", team = team.name, rank, size, "the team has formed");
-        let watchdog = Watchdog::new(station.shared.driver().watch(), &team.name, formation);
+        let watchdog = Watchdog::new(station.watch_session(), &team.name, formation);
         let (stop, stopped) = channel();
         self.watchdog = Some(stop);
         let watch = move |engine: &Engine| watchdog.run(engine, &stopped);

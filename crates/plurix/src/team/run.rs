@@ -236,7 +236,7 @@ impl Station {
             return Err(TeamError::RestartLimit { restarts, last }.into());
         }
         if let Some(excess @ 1..) = restarts.checked_sub(IMMEDIATE_RESTARTS) {
-            let mut warnings = Warnings::new(self.shared.driver().watch(), &team.name);
+            let mut warnings = Warnings::new(self.watch_session(), &team.name);
             warnings.set(Some(format!("restarting repeatedly: {error}")), None);
             std::thread::sleep(BACK_OFF_STEP * excess);
         }
