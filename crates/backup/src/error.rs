@@ -1,11 +1,12 @@
 //! What can go wrong with copies.
 
 use std::io;
+use std::path::PathBuf;
 
-use plurix_store::{ImageError, ImportError, InspectError};
-use plurix_wire::{CheckpointId, ClusterId};
+use plurix_store::{ImportError, InspectError};
+use plurix_wire::ClusterId;
 
-use crate::Location;
+use crate::{Location, Timeline};
 
 /// Why a checkpoint was not copied or restored.
 #[derive(Debug, thiserror::Error)]
@@ -29,26 +30,64 @@ pub enum BackupError {
         /// Whose were to be there.
         own: ClusterId,
     },
-    /// There is nothing to go back to.
-    #[error("{0} holds no copy of a checkpoint")]
-    None(Location),
-    /// There is no such copy.
-    #[error(
-        "{location} holds no copy of checkpoint {}; those there: {}",
-        id.0,
-        list(known)
-    )]
-    Unknown {
-        /// Where.
-        location: Location,
-        /// Which.
-        id: CheckpointId,
-        /// All that are there.
-        known: Vec<CheckpointId>,
+    /// A local directory cannot be read or written.
+    #[error("{}: {source}", path.display())]
+    Local {
+        /// The directory.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
     },
-    /// A description cannot be read.
-    #[error("{0}; another copy may be whole: --list shows them")]
-    Description(#[from] ImageError),
+    /// No backup matches the selection.
+    #[error("found no backup of {wanted} ({backups} backups in all; --list shows them)")]
+    NoMatch {
+        /// The selection, in words.
+        wanted: String,
+        /// Number of backups in the location.
+        backups: usize,
+    },
+    /// An older timeline was still written to after the latest one started.
+    #[error(
+        "the newest backup is ambiguous: timelines {} have diverged and were written concurrently; \
+         compare them with --list and choose one with --timeline",
+        list(.0)
+    )]
+    Diverged(Vec<Timeline>),
+    /// Several timelines have different checkpoints with the requested number.
+    #[error(
+        "checkpoint {checkpoint} differs between timelines {}; choose one with --timeline",
+        list(timelines)
+    )]
+    AmbiguousCheckpoint {
+        /// The requested number.
+        checkpoint: u64,
+        /// The timelines that have it.
+        timelines: Vec<Timeline>,
+    },
+    /// Backups that predate timelines appear to come from diverged heaps.
+    #[error(
+        "the newest backup is ambiguous: checkpoint {last} has the highest term, but checkpoint \
+         {latest} was taken later; compare them with --list and choose one with --checkpoint"
+    )]
+    LegacyOutOfOrder {
+        /// The checkpoint that is last by generation and term.
+        last: u64,
+        /// The checkpoint that is last by time.
+        latest: u64,
+    },
+    /// The selected backup is incomplete or damaged.
+    #[error(
+        "cannot restore checkpoint {checkpoint} of timeline {timeline}: {problems}; \
+         find a complete backup with --list and choose it with --checkpoint"
+    )]
+    Unusable {
+        /// The checkpoint's number.
+        checkpoint: u64,
+        /// The timeline's number.
+        timeline: u64,
+        /// The missing and damaged objects.
+        problems: String,
+    },
     /// The page server's directory cannot be read.
     #[error(transparent)]
     Inspect(#[from] InspectError),
@@ -57,7 +96,7 @@ pub enum BackupError {
     Import(#[from] ImportError),
 }
 
-fn list(ids: &[CheckpointId]) -> String {
-    let ids: Vec<_> = ids.iter().map(|id| id.0.to_string()).collect();
-    ids.join(", ")
+fn list(timelines: &[Timeline]) -> String {
+    let names: Vec<_> = timelines.iter().map(Timeline::to_string).collect();
+    names.join(" and ")
 }

@@ -1,100 +1,124 @@
-//! A new page server's directory, made of copies.
+//! Lists and verifies backups, and restores one into a new data directory.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
-use plurix_store::{Description, ImageError, Imported, Progress, RealDisk, import_copies};
-use plurix_wire::CheckpointId;
+use plurix_store::{Description, ImageCopy, Imported, Progress, RealDisk, import_copies};
 
-use crate::objects::{self, Objects};
-use crate::{BackupError, CHECKPOINTS, Location, image_name};
+use crate::catalog::{self, image_name};
+use crate::objects::Target;
+use crate::{Backup, BackupError, Location, Selection};
 
-/// The checkpoints of which there are copies, oldest first. Those whose descriptions cannot be read are left out.
-pub fn list(location: &Location) -> Result<Vec<Description>, BackupError> {
-    let objects = objects::open(location).map_err(|error| failed(location, error))?;
-    let found = described(&*objects, location)?.into_iter();
-    Ok(found
-        .filter_map(|(_, description)| description.ok())
-        .collect())
-}
+/// Read access to the backups in one location.
+#[derive(Debug)]
+pub struct Backups(Target);
 
-/// Makes `dir` the directory of a page server that goes on from the copy of checkpoint `id`, or of the newest one.
-///
-/// # Errors
-/// [`BackupError`]; the directory is then as it was.
-pub fn restore(
-    location: &Location,
-    id: Option<CheckpointId>,
-    dir: &Path,
-    segment_bytes: u64,
-    progress: Progress<'_>,
-) -> Result<Imported, BackupError> {
-    let objects = objects::open(location).map_err(|error| failed(location, error))?;
-    let mut found = described(&*objects, location)?;
-    let description = match id {
-        None => {
-            let newest = found.pop();
-            newest
-                .ok_or_else(|| BackupError::None(location.clone()))?
-                .1?
-        }
-        Some(id) => {
-            let whole = found.into_iter().filter_map(|(_, it)| it.ok());
-            let whole: Vec<_> = whole.collect();
-            let known = whole.iter().map(|it| it.checkpoint().id).collect();
-            let mut newest = whole.into_iter().rev();
-            let wanted = newest.find(|it| it.checkpoint().id == id);
-            let location = location.clone();
-            wanted.ok_or(BackupError::Unknown {
-                location,
-                id,
-                known,
-            })?
-        }
-    };
-    let mut bring = |image: &_, to: &Path| {
-        let brought = objects.get(&image_name(image), &mut File::create(to)?);
-        let say =
-            |error: io::Error| io::Error::new(error.kind(), format!("from {location}: {error}"));
-        brought.map_err(say)
-    };
-    let disk = &mut RealDisk::new(dir);
-    Ok(import_copies(
-        &description,
-        disk,
-        segment_bytes,
-        &mut bring,
-        progress,
-    )?)
-}
-
-/// A description with its name.
-pub(crate) type Described = (String, Result<Description, ImageError>);
-
-/// All descriptions, oldest first.
-pub(crate) fn described(
-    objects: &dyn Objects,
-    location: &Location,
-) -> Result<Vec<Described>, BackupError> {
-    let names = objects.list(CHECKPOINTS);
-    let mut names = names.map_err(|error| failed(location, error))?;
-    names.sort_unstable();
-    let mut described = Vec::new();
-    for name in names {
-        let mut bytes = Vec::new();
-        match objects.get(&name, &mut bytes) {
-            // Newer ones have taken its place meanwhile.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            read => read.map_err(|error| failed(location, error))?,
-        }
-        let file = Path::new(&location.to_string()).join(&name);
-        described.push((name, Description::decode(&bytes, &file)));
+impl Backups {
+    /// Prepares to read `location`. An operation fails if it makes no progress for `timeout`.
+    pub fn open(location: &Location, timeout: Duration) -> Result<Self, BackupError> {
+        Target::open(location, timeout).map(Self)
     }
-    Ok(described)
-}
 
-pub(crate) fn failed(location: &Location, source: io::Error) -> BackupError {
-    let location = location.clone();
-    BackupError::Location { location, source }
+    /// Lists all backups, oldest first. Images are checked for existence and length, but not read.
+    pub fn list(&self) -> Result<Vec<Backup>, BackupError> {
+        catalog::list(&self.0)
+    }
+
+    /// Downloads the selected backups and checks every checksum. Needs temporary space for one
+    /// image. `progress` counts backups.
+    ///
+    /// # Errors
+    /// If the location is unreachable or no backup matches. Missing and damaged objects are
+    /// reported in [`Backup::problems`].
+    pub fn verify(
+        &self,
+        selection: Selection,
+        progress: Progress<'_>,
+    ) -> Result<Vec<Backup>, BackupError> {
+        let all = self.list()?;
+        let selected = all.iter().filter(|backup| selection.matches(backup));
+        let mut backups: Vec<_> = selected.cloned().collect();
+        let total = backups.len() as u64;
+        let mut verdicts = BTreeMap::new();
+        // Newest first, because a running page server is about to expire the oldest.
+        for (backup, done) in backups.iter_mut().rev().zip(1..) {
+            let Some(description) = &backup.description else {
+                continue;
+            };
+            backup.problems.clear();
+            for image in description.images() {
+                let name = image_name(backup.name.timeline, &image);
+                if !verdicts.contains_key(&name) {
+                    let verdict = self.verify_image(description, &image, &name)?;
+                    verdicts.insert(name.clone(), verdict);
+                }
+                backup.problems.extend(verdicts[&name].clone());
+            }
+            progress(done, total);
+        }
+        catalog::drop_expired(&self.0, &mut backups)?;
+        if backups.is_empty() {
+            return Err(selection.no_match(&all));
+        }
+        Ok(backups)
+    }
+
+    /// Returns the problem with one image, if it has one.
+    fn verify_image(
+        &self,
+        description: &Description,
+        image: &ImageCopy,
+        name: &str,
+    ) -> Result<Option<String>, BackupError> {
+        let local = |source| BackupError::Local {
+            path: std::env::temp_dir(),
+            source,
+        };
+        let scratch = tempfile::tempdir().map_err(local)?;
+        let mut download =
+            |_: &ImageCopy, to: &Path| self.0.objects.get(name, &mut File::create(to)?);
+        match description.verify_image(image, scratch.path(), &mut download) {
+            Ok(Ok(())) => Ok(None),
+            Ok(Err(damage)) => Ok(Some(format!("{name} is damaged: {damage}"))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                Ok(Some(format!("{name} is missing")))
+            }
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => Err(local(error)),
+            Err(error) => Err(self.0.failed(error)),
+        }
+    }
+
+    /// Creates the data directory `dir` from `backup`, checking every checksum. `progress` counts
+    /// pages.
+    ///
+    /// # Errors
+    /// If the backup is incomplete or damaged, or `dir` is not empty. No heap is left in `dir`.
+    pub fn restore(
+        &self,
+        backup: &Backup,
+        dir: &Path,
+        segment_bytes: u64,
+        progress: Progress<'_>,
+    ) -> Result<Imported, BackupError> {
+        let (Some(description), []) = (&backup.description, &backup.problems[..]) else {
+            return Err(BackupError::Unusable {
+                checkpoint: backup.checkpoint(),
+                timeline: backup.timeline().number,
+                problems: backup.problems.join("; "),
+            });
+        };
+        let mut download = |image: &ImageCopy, to: &Path| {
+            let name = image_name(backup.timeline(), image);
+            let downloaded = self.0.objects.get(&name, &mut File::create(to)?);
+            let location = &self.0.location;
+            downloaded
+                .map_err(|error| io::Error::new(error.kind(), format!("from {location}: {error}")))
+        };
+        let disk = &mut RealDisk::new(dir);
+        let imported = import_copies(description, disk, segment_bytes, &mut download, progress);
+        Ok(imported?)
+    }
 }

@@ -1,6 +1,7 @@
 //! The options `--images…` of a page server: copies of its checkpoints on another machine.
 
 use std::ffi::OsString;
+use std::mem::replace;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -11,14 +12,62 @@ use plurix_backup::{Copier, CopierOptions, Location, Notice};
 
 use crate::checkpoint::brief;
 use crate::member_events::{MemberEvent, Reporter};
-use crate::units::{parse_duration, show_bytes};
+use crate::units::parse_duration;
 
 /// What became of the copies, for whoever watches.
 #[derive(Debug, Default)]
 pub(crate) struct Copies {
-    /// The newest that this process has made.
+    /// The newest backup of this timeline that was complete when the location was last listed.
     pub(crate) newest: Option<CheckpointStatus>,
     pub(crate) are_failing: bool,
+    /// Number of objects that were uploaded again.
+    pub(crate) repaired: u64,
+    /// Number of retained backups that cannot be repaired.
+    pub(crate) incomplete: u64,
+    pub(crate) has_announced: bool,
+}
+
+impl Copies {
+    /// Records `notice`, and returns a message if it changes something that the operator should know.
+    fn update(&mut self, notice: Notice, location: &Location) -> Option<String> {
+        match notice {
+            Notice::Newest(newest) => {
+                self.newest = newest.map(|checkpoint| checkpoint.status());
+                let first = brief(self.newest.as_ref().filter(|_| !self.has_announced)?);
+                self.has_announced = true;
+                Some(format!("{first} is copied to {location}; later ones follow"))
+            }
+            Notice::Repaired(count) => {
+                self.repaired += count;
+                Some(format!(
+                    "warning: {count} backup objects were missing from {location} and were uploaded \
+                     again; check what deletes them, such as a lifecycle rule"
+                ))
+            }
+            Notice::Incomplete(count) => (count > replace(&mut self.incomplete, count)).then(|| {
+                format!(
+                    "warning: {count} older backups in {location} are missing objects that the page \
+                     server no longer has, and cannot be restored"
+                )
+            }),
+            Notice::Succeeded => replace(&mut self.are_failing, false)
+                .then(|| format!("backups to {location} work again")),
+            Notice::Failed(error) => (!replace(&mut self.are_failing, true))
+                .then(|| format!("warning: backups are failing and will be retried: {error}")),
+        }
+    }
+}
+
+/// Default for how long a backup location may make no progress.
+pub(crate) const TIMEOUT: &str = "20s";
+
+pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
+    let timeout = parse_duration(text).map_err(|error| error.to_string())?;
+    let valid = Duration::from_millis(1)..=Duration::from_secs(86_400);
+    valid
+        .contains(&timeout)
+        .then_some(timeout)
+        .ok_or_else(|| "expected 1ms to 24h".to_owned())
 }
 
 pub(crate) type SharedCopies = Arc<Mutex<Copies>>;
@@ -36,6 +85,9 @@ pub(crate) struct ImagesOptions {
     /// Checkpoints that are kept there.
     #[arg(long, global = true, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=1000))]
     images_keep: u32,
+    /// Fail a backup attempt if the location makes no progress for this long.
+    #[arg(long, global = true, value_name = "TIME", default_value = TIMEOUT, value_parser = parse_timeout)]
+    images_timeout: Duration,
 }
 
 impl ImagesOptions {
@@ -53,6 +105,7 @@ impl ImagesOptions {
             format!("--images={place}").into(),
             format!("--images-every={every}ms").into(),
             format!("--images-keep={keep}").into(),
+            format!("--images-timeout={}ms", self.images_timeout.as_millis()).into(),
         ]
     }
 
@@ -72,29 +125,13 @@ impl ImagesOptions {
             location: location.clone(),
             every: self.images_every,
             keep: self.images_keep as usize,
+            timeout: self.images_timeout,
         };
         let (reporter, location) = (reporter.clone(), location.clone());
         let tell = move |notice| {
             let mut copies = copies.lock().unwrap_or_else(PoisonError::into_inner);
-            match notice {
-                Notice::Copied(copied) => {
-                    let checkpoint = copied.checkpoint.status();
-                    if copies.newest.is_none() || copies.are_failing {
-                        reporter.say(MemberEvent::notice(format_args!(
-                            "{} is copied to {location}, {}; later ones follow",
-                            brief(&checkpoint),
-                            show_bytes(copied.bytes)
-                        )));
-                    }
-                    copies.newest = Some(checkpoint);
-                    copies.are_failing = false;
-                }
-                Notice::Failed(error) => {
-                    copies.are_failing = true;
-                    reporter.say(MemberEvent::notice(format_args!(
-                        "warning: checkpoints are not copied: {error}; it is tried again"
-                    )));
-                }
+            if let Some(message) = copies.update(notice, &location) {
+                reporter.say(MemberEvent::notice(format_args!("{message}")));
             }
         };
         Ok(Some(Copier::start(options, tell)?))

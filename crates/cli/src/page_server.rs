@@ -156,8 +156,9 @@ fn serve(wished: ServerOptions, reporter: &Reporter, options: &Options) -> anyho
     let ran = server.run();
     // Whoever does not want to wait for the copy of the last checkpoint ends this at once by another signal.
     *lock(&stop) = None;
-    copier.into_iter().for_each(Copier::finish);
-    Ok(ran?)
+    let backed_up = copier.map_or(Ok(()), Copier::finish);
+    ran?;
+    backed_up.context("the page server stopped cleanly, but its final backup failed")
 }
 
 /// Says so if the other page servers cannot be found for a while. Ends when what it returns is dropped.

@@ -1,14 +1,18 @@
 //! `plurix restore`: a page server's directory on a new machine, made of copies of its checkpoints.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use anyhow::Context as _;
 use clap::Args;
 use plurix::CheckpointId;
-use plurix_backup::Location;
+use plurix_backup::{Backup, Backups, Location, Selection, TimelineChoice};
+use serde::Serialize;
 
-use crate::checkpoint::{Imported, Row, parse_id, showing, table};
-use crate::units::parse_bytes;
-use crate::{Exit, output};
+use crate::checkpoint::{Imported, age_ms, calendar, parse_id, showing};
+use crate::images::{TIMEOUT, parse_timeout};
+use crate::units::{parse_bytes, show_bytes};
+use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -16,7 +20,12 @@ Examples:
   plurix page-server --dir heap
       goes on with the newest checkpoint that 'plurix page-server --images' has copied
   plurix restore --from /mnt/backup --list
-  plurix restore --from /mnt/backup --checkpoint 17 --dir heap
+  plurix restore --from /mnt/backup --verify
+      reads every backup and checks its checksums; exits with 1 if one cannot be restored
+  plurix restore --from /mnt/backup --timeline 1 --checkpoint 17 --dir heap
+
+The backups of a restored directory start a new timeline. The default is the newest checkpoint of the
+latest timeline. If an older timeline was written to after that one started, --timeline is required.
 
 What was committed after the copy is gone, and stations of before answer `RolledBack`. End the page server of
 the original before: both would be the same cluster.";
@@ -28,14 +37,23 @@ pub(crate) struct Options {
     #[arg(long, value_name = "URL")]
     from: Location,
     /// The directory to make; it must be empty, if it is there.
-    #[arg(long, required_unless_present = "list")]
+    #[arg(long, required_unless_present_any = ["list", "verify"])]
     dir: Option<PathBuf>,
     /// Which checkpoint [default: the newest].
     #[arg(long, value_name = "N", value_parser = parse_id)]
     checkpoint: Option<CheckpointId>,
-    /// List the copies, and make nothing.
-    #[arg(long, conflicts_with_all = ["dir", "checkpoint"])]
+    /// Number or id of the timeline, as shown by --list [default: the latest].
+    #[arg(long, value_name = "N")]
+    timeline: Option<TimelineChoice>,
+    /// List the backups, and show which of them have missing objects.
+    #[arg(long, conflicts_with_all = ["dir", "checkpoint", "timeline"])]
     list: bool,
+    /// Download all backups, or the selected ones, and check their checksums.
+    #[arg(long, conflicts_with_all = ["dir", "list"])]
+    verify: bool,
+    /// Fail if the location makes no progress for this long.
+    #[arg(long, value_name = "TIME", default_value = TIMEOUT, value_parser = parse_timeout)]
+    timeout: Duration,
     /// Size of the first segment of the log.
     #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = parse_bytes)]
     segment_bytes: u64,
@@ -45,19 +63,126 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
-    let Some(dir) = &options.dir else {
-        let found = plurix_backup::list(&options.from)?;
-        let rows = found.iter().map(|it| Row::of(it.checkpoint().status()));
-        return output::reply(options.json, &rows.collect::<Vec<_>>(), |rows| {
-            match rows[..] {
-                [] => output::line(format_args!("{} holds no copy", options.from)),
-                _ => table(rows),
-            }
-        });
+    let backups = Backups::open(&options.from, options.timeout)?;
+    let selection = Selection {
+        timeline: options.timeline,
+        checkpoint: options.checkpoint.map(|id| id.0.into()),
     };
-    let (from, id, bytes) = (&options.from, options.checkpoint, options.segment_bytes);
-    let restored = showing("restoring", |told| {
-        plurix_backup::restore(from, id, dir, bytes, told)
+    if let Some(dir) = &options.dir {
+        return restore(options, &backups, selection, dir);
+    }
+    let found = if options.verify {
+        showing("verifying", |progress| backups.verify(selection, progress))?
+    } else {
+        backups.list()?
+    };
+    let default = Selection::default().choose(&found);
+    let is_default =
+        |backup| options.list && default.as_ref().is_ok_and(|it| std::ptr::eq(*it, backup));
+    let rows = found
+        .iter()
+        .map(|it| Row::new(it, options.verify, is_default(it)));
+    let rows: Vec<_> = rows.collect();
+    output::reply(options.json, &rows, |rows| match rows[..] {
+        [] => output::line(format_args!("{} holds no backup", options.from)),
+        _ => print(rows),
     })?;
+    let broken = rows.iter().filter(|row| !row.problems.is_empty()).count();
+    if options.verify && broken > 0 {
+        anyhow::bail!("{broken} of {} backups cannot be restored", rows.len());
+    }
+    if let (true, Err(error)) = (options.list && !rows.is_empty(), default) {
+        output::note(format_args!("warning: {error}"));
+    }
+    Ok(Exit::Done)
+}
+
+fn restore(
+    options: &Options,
+    backups: &Backups,
+    selection: Selection,
+    dir: &Path,
+) -> anyhow::Result<Exit> {
+    let found = backups.list()?;
+    let backup = selection.choose(&found);
+    let backup = backup.with_context(|| format!("cannot restore from {}", options.from))?;
+    let restored = showing("restoring", |progress| {
+        backups.restore(backup, dir, options.segment_bytes, progress)
+    })?;
+    if found.iter().any(|it| it.timeline() != backup.timeline()) {
+        output::note(format_args!(
+            "restored checkpoint {} of timeline {}; --list shows the other timelines",
+            backup.checkpoint(),
+            backup.timeline().number
+        ));
+    }
     Imported::new(dir, &restored).reply(options.json)
+}
+
+/// One backup in the output of `--list` and `--verify`.
+#[derive(Debug, Serialize)]
+struct Row<'a> {
+    timeline: u64,
+    timeline_id: String,
+    /// Absent if the description is unreadable.
+    #[serde(flatten)]
+    status: Option<plurix::CheckpointStatus>,
+    #[serde(skip)]
+    checkpoint: u64,
+    age_ms: Option<u64>,
+    /// `complete` if all objects exist, `verified` if they were also read, or `broken`.
+    state: &'static str,
+    problems: &'a [String],
+    /// Whether `restore` chooses this backup when no option selects one.
+    default: bool,
+}
+
+impl<'a> Row<'a> {
+    fn new(backup: &'a Backup, was_read: bool, default: bool) -> Self {
+        let description = backup.description.as_ref();
+        let status = description.map(|it| it.checkpoint().status());
+        Self {
+            timeline: backup.timeline().number,
+            timeline_id: format!("{:016x}", backup.timeline().id),
+            age_ms: status.as_ref().map(age_ms),
+            status,
+            checkpoint: backup.checkpoint(),
+            state: match (backup.problems.is_empty(), was_read) {
+                (false, _) => "broken",
+                (true, false) => "complete",
+                (true, true) => "verified",
+            },
+            problems: &backup.problems,
+            default,
+        }
+    }
+}
+
+fn print(rows: &[Row<'_>]) {
+    let lines = rows.iter().map(|row| {
+        let status = row.status.as_ref();
+        let age = row.age_ms.map(Duration::from_millis);
+        vec![
+            row.timeline.to_string(),
+            row.checkpoint.to_string(),
+            status.map(|it| it.commit.to_string()).unwrap_or_default(),
+            status.map(|it| it.pages.to_string()).unwrap_or_default(),
+            status.map(|it| show_bytes(it.bytes)).unwrap_or_default(),
+            age.map(calendar::show_age).unwrap_or_default(),
+            format!(
+                "{}{}",
+                row.state,
+                if row.default { ", default" } else { "" }
+            ),
+        ]
+    });
+    table::print("timeline|checkpoint|commit|pages|size|age|state", lines);
+    for row in rows {
+        for problem in row.problems {
+            let (timeline, checkpoint) = (row.timeline, row.checkpoint);
+            output::line(format_args!(
+                "timeline {timeline}, checkpoint {checkpoint}: {problem}"
+            ));
+        }
+    }
 }

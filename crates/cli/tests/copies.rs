@@ -101,7 +101,7 @@ fn what_cannot_be_restored_is_said_and_leaves_nothing() {
         copies.display(),
         again.display()
     );
-    assert_fails(&output(&restore), 1, &["holds no copy of a checkpoint"]);
+    assert_fails(&output(&restore), 1, &["found no backup"]);
 
     let images = format!("--every 20ms --images {}", copies.display());
     let (server, address) = Member::server(&heap, &images);
@@ -110,7 +110,7 @@ fn what_cannot_be_restored_is_said_and_leaves_nothing() {
     assert_fails(
         &output(&format!("{restore} --checkpoint 999")),
         1,
-        &["no copy of checkpoint 999"],
+        &["no backup of checkpoint 999"],
     );
     assert_fails(
         &output(&format!(

@@ -18,6 +18,8 @@ use crate::{ballot, segment};
 pub(crate) const UNFINISHED: &str = ".new";
 /// Where a copy of another server's heap is made.
 pub(crate) const INCOMING: &str = "incoming";
+/// The file in which backups record the timeline of the data directory.
+pub const TIMELINE_FILE: &str = "timeline";
 /// The file that is locked.
 pub(crate) const LOCK: &str = "lock";
 
@@ -41,6 +43,7 @@ pub(crate) fn entries(directory: &dyn Directory) -> Result<Vec<String>, OpenErro
         segment::DIRECTORY,
         image::DIRECTORY,
         INCOMING,
+        TIMELINE_FILE,
         // What outlives the heap of one of several page servers.
         ballot::NAME,
         // One of several page servers listens there before it has a heap.

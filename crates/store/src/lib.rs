@@ -44,6 +44,7 @@ mod store;
 mod transfer;
 
 pub use checkpoint::{Base, CollectedPage, Cut, PassedOver, Pruned, StoredPages, prune};
+pub use directory::TIMELINE_FILE;
 pub use disk::{Directory, Disk, Files, Job, LockError, NewSegment, SegmentFile, Unsynced};
 pub use error::{
     AppendError, CheckpointError, FileError, ImageError, ImportError, InspectError, NewerVersion,

@@ -1,61 +1,138 @@
 //! Objects that are files.
+//!
+//! A system call on an unreachable network file system can block forever and cannot be cancelled.
+//! Each one therefore runs on a thread that the caller abandons when the timeout expires.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, mpsc};
+use std::thread;
+use std::time::Duration;
 
-use super::Objects;
+use super::{Objects, timed_out};
 
 /// What the name of a file ends with that is not complete.
 const UNFINISHED: &str = ".new";
+/// Bytes that are read, or written and synced, within one timeout.
+const CHUNK_BYTES: u64 = 8 << 20;
+/// Maximum number of abandoned threads that are still blocked.
+const BLOCKED_MAX: usize = 8;
 
 /// The files below a directory, which is made when it is written to.
-pub(super) struct Files(PathBuf);
+pub(super) struct Files {
+    root: PathBuf,
+    timeout: Duration,
+    /// Each running thread holds a clone.
+    threads: Arc<()>,
+}
 
 impl Files {
-    pub(super) fn new(path: &Path) -> Self {
-        Self(path.to_owned())
+    pub(super) fn new(path: &Path, timeout: Duration) -> Self {
+        Self {
+            root: path.to_owned(),
+            timeout,
+            threads: Arc::default(),
+        }
     }
+
+    fn with_timeout<T: Send + 'static>(
+        &self,
+        operation: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        if Arc::strong_count(&self.threads) > BLOCKED_MAX {
+            return Err(timed_out(self.timeout));
+        }
+        let (sender, result) = mpsc::channel();
+        let running = Arc::clone(&self.threads);
+        let thread = thread::Builder::new().name("plurix-backup-io".to_owned());
+        thread.spawn(move || {
+            let result = operation();
+            drop(running);
+            let _ = sender.send(result);
+        })?;
+        let result = result.recv_timeout(self.timeout);
+        result.unwrap_or_else(|_| Err(timed_out(self.timeout)))
+    }
+}
+
+fn read_chunk(from: impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let mut chunk = Vec::new();
+    from.take(bytes_max).read_to_end(&mut chunk)?;
+    Ok(chunk)
 }
 
 impl Objects for Files {
     fn put(&self, name: &str, bytes: &mut dyn Read, length: u64) -> io::Result<()> {
-        let path = self.0.join(name);
-        let folder = path.parent().expect("it has a folder");
-        fs::create_dir_all(folder)?;
-        let unfinished = self.0.join(format!("{name}{UNFINISHED}"));
-        let mut file = File::create(&unfinished)?;
-        let written = io::copy(&mut bytes.take(length), &mut file)?;
-        if written < length {
-            return Err(ErrorKind::UnexpectedEof.into());
+        let path = self.root.join(name);
+        let folder = path.parent().expect("it has a folder").to_owned();
+        let unfinished = self.root.join(format!("{name}{UNFINISHED}"));
+        let (parent, created) = (folder.clone(), unfinished.clone());
+        let mut file = self.with_timeout(move || {
+            fs::create_dir_all(parent)?;
+            File::create(created)
+        })?;
+        let mut left = length;
+        while left > 0 {
+            let chunk = read_chunk(&mut *bytes, left.min(CHUNK_BYTES))?;
+            if chunk.is_empty() {
+                return Err(ErrorKind::UnexpectedEof.into());
+            }
+            left -= chunk.len() as u64;
+            file = self.with_timeout(move || {
+                file.write_all(&chunk)?;
+                file.sync_all().map(|()| file)
+            })?;
         }
-        file.sync_all()?;
-        fs::rename(&unfinished, &path)?;
-        File::open(folder)?.sync_all()
+        self.with_timeout(move || {
+            drop(file);
+            fs::rename(unfinished, path)?;
+            File::open(folder)?.sync_all()
+        })
     }
 
     fn get(&self, name: &str, into: &mut dyn Write) -> io::Result<()> {
-        io::copy(&mut File::open(self.0.join(name))?, into).map(drop)
+        let path = self.root.join(name);
+        let mut file = self.with_timeout(move || File::open(path))?;
+        loop {
+            let chunk;
+            (chunk, file) =
+                self.with_timeout(move || Ok((read_chunk(&file, CHUNK_BYTES)?, file)))?;
+            if chunk.is_empty() {
+                return Ok(());
+            }
+            into.write_all(&chunk)?;
+        }
     }
 
-    fn list(&self, folder: &str) -> io::Result<Vec<String>> {
-        let entries = match fs::read_dir(self.0.join(folder)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries?,
-        };
-        let mut names = Vec::new();
-        for entry in entries {
-            let name = entry?.file_name();
-            let name = name.to_str().filter(|name| !name.ends_with(UNFINISHED));
-            names.extend(name.map(|name| format!("{folder}/{name}")));
-        }
-        Ok(names)
+    fn list(&self, folder: &str) -> io::Result<BTreeMap<String, u64>> {
+        let (path, folder) = (self.root.join(folder), folder.to_owned());
+        self.with_timeout(move || {
+            let mut objects = BTreeMap::new();
+            let entries = match fs::read_dir(path) {
+                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(objects),
+                entries => entries?,
+            };
+            for entry in entries {
+                let entry = entry?;
+                let bytes = match fs::metadata(entry.path()) {
+                    Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                    metadata => metadata?.len(),
+                };
+                let name = entry.file_name();
+                let name = name.to_str().filter(|name| !name.ends_with(UNFINISHED));
+                objects.extend(name.map(|name| (format!("{folder}/{name}"), bytes)));
+            }
+            Ok(objects)
+        })
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        match fs::remove_file(self.0.join(name)) {
+        let path = self.root.join(name);
+        self.with_timeout(move || match fs::remove_file(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             removed => removed,
-        }
+        })
     }
 }

@@ -3,31 +3,90 @@
 mod directory;
 mod s3;
 
+use std::collections::BTreeMap;
+use std::fmt;
 use std::io::{self, Read, Write};
+use std::sync::Arc;
+use std::time::Duration;
 
-use crate::Location;
+use crate::{BackupError, Location};
 
 /// A place for objects. Names have a folder each: `images/7`.
-pub(crate) trait Objects: Send {
+pub(crate) trait Objects: Send + Sync {
     /// Writes an object of `length` bytes, which is there as a whole or not at all.
     fn put(&self, name: &str, bytes: &mut dyn Read, length: u64) -> io::Result<()>;
 
     /// Reads an object.
     fn get(&self, name: &str, into: &mut dyn Write) -> io::Result<()>;
 
-    /// All names of a folder, in any order; none if there is no such folder.
-    fn list(&self, folder: &str) -> io::Result<Vec<String>>;
+    /// The names and lengths in bytes of the objects in a folder, which need not exist.
+    fn list(&self, folder: &str) -> io::Result<BTreeMap<String, u64>>;
 
     /// Removes an object, which may be gone already.
     fn remove(&self, name: &str) -> io::Result<()>;
 }
 
-/// The objects of a place.
-pub(crate) fn open(location: &Location) -> io::Result<Box<dyn Objects>> {
-    Ok(match location {
-        Location::Directory(path) => Box::new(directory::Files::new(path)),
-        Location::S3 { bucket, prefix } => Box::new(s3::Bucket::from_environment(bucket, prefix)?),
-    })
+/// An open backup location, whose errors name the location.
+#[derive(Clone)]
+pub(crate) struct Target {
+    pub(crate) location: Location,
+    pub(crate) objects: Arc<dyn Objects>,
+}
+
+impl Target {
+    /// Every operation fails if it makes no progress for `timeout`.
+    pub(crate) fn open(location: &Location, timeout: Duration) -> Result<Self, BackupError> {
+        let location = location.clone();
+        let objects: Arc<dyn Objects> = match &location {
+            Location::Directory(path) => Arc::new(directory::Files::new(path, timeout)),
+            Location::S3 { bucket, prefix } => {
+                match s3::Bucket::from_environment(bucket, prefix, timeout) {
+                    Ok(bucket) => Arc::new(bucket),
+                    Err(source) => return Err(BackupError::Location { location, source }),
+                }
+            }
+        };
+        Ok(Self { location, objects })
+    }
+
+    pub(crate) fn put(
+        &self,
+        name: &str,
+        from: &mut dyn Read,
+        bytes: u64,
+    ) -> Result<(), BackupError> {
+        self.objects
+            .put(name, from, bytes)
+            .map_err(|error| self.failed(error))
+    }
+
+    pub(crate) fn list(&self, folder: &str) -> Result<BTreeMap<String, u64>, BackupError> {
+        self.objects
+            .list(folder)
+            .map_err(|error| self.failed(error))
+    }
+
+    pub(crate) fn remove(&self, name: &str) -> Result<(), BackupError> {
+        self.objects
+            .remove(name)
+            .map_err(|error| self.failed(error))
+    }
+
+    pub(crate) fn failed(&self, source: io::Error) -> BackupError {
+        let location = self.location.clone();
+        BackupError::Location { location, source }
+    }
+}
+
+impl fmt::Debug for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.location.fmt(f)
+    }
+}
+
+fn timed_out(timeout: Duration) -> io::Error {
+    let message = format!("timed out: no response for {timeout:?}");
+    io::Error::new(io::ErrorKind::TimedOut, message)
 }
 
 #[cfg(test)]
@@ -42,8 +101,10 @@ mod tests {
             Ok(bucket) => format!("s3://{bucket}/objects").parse().unwrap(),
             Err(_) => Location::Directory(dir.path().join("objects")),
         };
-        let objects = open(&location).unwrap();
-        assert_eq!(objects.list("a").unwrap(), [""; 0]);
+        let objects = Target::open(&location, Duration::from_secs(60))
+            .unwrap()
+            .objects;
+        assert!(objects.list("a").unwrap().is_empty());
         // The last one is sent in parts.
         let lengths = [0, 5, 40 << 20];
         for length in lengths {
@@ -56,14 +117,13 @@ mod tests {
             let short = objects.put("a/short", &mut &bytes[..], length + 1);
             assert_eq!(short.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
         }
-        let mut names = objects.list("a").unwrap();
-        names.sort();
-        assert_eq!(names, ["a/0", "a/41943040", "a/5"]);
+        let expected = lengths.map(|length| (format!("a/{length}"), length));
+        assert_eq!(objects.list("a").unwrap(), BTreeMap::from(expected));
         for length in lengths {
             objects.remove(&format!("a/{length}")).unwrap();
         }
         objects.remove("a/5").unwrap();
-        assert_eq!(objects.list("a").unwrap(), [""; 0]);
+        assert!(objects.list("a").unwrap().is_empty());
         let missing = objects.get("a/5", &mut Vec::new()).unwrap_err();
         assert_eq!(missing.kind(), io::ErrorKind::NotFound);
     }

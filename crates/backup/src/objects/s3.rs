@@ -1,5 +1,6 @@
 //! Objects of a bucket that is reached by the protocol of Amazon's S3.
 
+use std::collections::BTreeMap;
 use std::env;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::{Agent, Body};
 use url::Url;
 
-use super::Objects;
+use super::{Objects, timed_out};
 
 /// Longer objects are sent in parts, of which each is in memory.
 const PART_BYTES: u64 = 16 << 20;
@@ -25,8 +26,8 @@ const VALID: Duration = Duration::from_secs(3600);
 const ATTEMPTS: u32 = 4;
 /// with pauses that begin with this and double.
 const PAUSE: Duration = Duration::from_millis(250);
-/// A store that says nothing for so long is gone.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// A part or a listing must be transferred within this many timeouts, however steadily it trickles.
+const TIMEOUTS_PER_BODY: u32 = 30;
 /// Of an answer that is a text no more is read.
 const TEXT_BYTES_MAX: u64 = 16 << 20;
 
@@ -37,12 +38,15 @@ pub(super) struct Bucket {
     /// With a slash at its end, if it is not empty.
     prefix: String,
     agent: Agent,
+    timeout: Duration,
 }
 
 /// What is asked for.
 #[derive(Clone, Copy)]
 enum Request<'a> {
     Get,
+    /// A `Get` of an object, whose length and therefore duration have no bound.
+    Download,
     Delete,
     Put(&'a [u8]),
     Post(&'a [u8]),
@@ -50,7 +54,11 @@ enum Request<'a> {
 
 impl Bucket {
     /// One that the variables of the environment lead to.
-    pub(super) fn from_environment(name: &str, prefix: &str) -> io::Result<Self> {
+    pub(super) fn from_environment(
+        name: &str,
+        prefix: &str,
+        timeout: Duration,
+    ) -> io::Result<Self> {
         let variable = |names: &[&str]| names.iter().find_map(|name| env::var(name).ok());
         let region = variable(&["AWS_REGION", "AWS_DEFAULT_REGION"]);
         let region = region.unwrap_or_else(|| "us-east-1".to_owned());
@@ -70,7 +78,8 @@ impl Bucket {
                 "" => String::new(),
                 _ => format!("{prefix}/"),
             },
-            agent: agent(is_encrypted)?,
+            agent: agent(is_encrypted, timeout)?,
+            timeout,
         })
     }
 
@@ -84,6 +93,8 @@ impl Bucket {
         for _ in 1..ATTEMPTS {
             match self.try_once(request, url) {
                 Ok(response) if !is_passing(response.status()) => return accepted(response),
+                // Retrying would multiply the timeout, which bounds the delay of a shutdown.
+                Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
                 // The last attempt says what is wrong.
                 _ => thread::sleep(pause),
             }
@@ -96,11 +107,21 @@ impl Bucket {
         let url = url.as_str();
         let response = match request {
             Request::Get => self.agent.get(url).call(),
+            Request::Download => self
+                .agent
+                .get(url)
+                .config()
+                .timeout_recv_body(None)
+                .build()
+                .call(),
             Request::Delete => self.agent.delete(url).call(),
             Request::Put(bytes) => self.agent.put(url).send(bytes),
             Request::Post(bytes) => self.agent.post(url).send(bytes),
         };
-        response.map_err(ureq::Error::into_io)
+        response.map_err(|error| match error {
+            ureq::Error::Timeout(_) => timed_out(self.timeout),
+            error => error.into_io(),
+        })
     }
 
     /// Sends a long object part by part.
@@ -155,12 +176,12 @@ impl Objects for Bucket {
     fn get(&self, name: &str, into: &mut dyn Write) -> io::Result<()> {
         let key = self.key(name);
         let get = self.bucket.get_object(self.credentials.as_ref(), &key);
-        let response = self.ask(Request::Get, &get.sign(VALID))?;
+        let response = self.ask(Request::Download, &get.sign(VALID))?;
         io::copy(&mut response.into_body().into_reader(), into).map(drop)
     }
 
-    fn list(&self, folder: &str) -> io::Result<Vec<String>> {
-        let (mut names, mut next) = (Vec::new(), None::<String>);
+    fn list(&self, folder: &str) -> io::Result<BTreeMap<String, u64>> {
+        let (mut names, mut next) = (BTreeMap::new(), None::<String>);
         loop {
             let mut list = self.bucket.list_objects_v2(self.credentials.as_ref());
             list.with_prefix(self.key(&format!("{folder}/")));
@@ -169,8 +190,13 @@ impl Objects for Bucket {
             }
             let page = text(self.ask(Request::Get, &list.sign(VALID))?)?;
             let page = ListObjectsV2::parse_response(&page).map_err(io::Error::other)?;
-            let keys = page.contents.into_iter().map(|object| object.key);
-            names.extend(keys.filter_map(|key| Some(key.strip_prefix(&self.prefix)?.to_owned())));
+            for object in page.contents {
+                if let Some(name) = object.key.strip_prefix(&self.prefix) {
+                    let missing =
+                        || io::Error::other(format!("the listing omits the size of {name}"));
+                    names.insert(name.to_owned(), object.size.ok_or_else(missing)?);
+                }
+            }
             next = page.next_continuation_token;
             if next.is_none() {
                 return Ok(names);
@@ -186,12 +212,15 @@ impl Objects for Bucket {
 }
 
 /// Speaks HTTP, and TLS with the certificates that this system trusts.
-fn agent(is_encrypted: bool) -> io::Result<Agent> {
+fn agent(is_encrypted: bool, timeout: Duration) -> io::Result<Agent> {
     let mut config = Agent::config_builder()
         .http_status_as_error(false)
-        .timeout_connect(Some(SILENCE_MAX))
-        .timeout_per_read(Some(SILENCE_MAX))
-        .timeout_per_write(Some(SILENCE_MAX));
+        .timeout_resolve(Some(timeout))
+        .timeout_send_body(Some(timeout.saturating_mul(TIMEOUTS_PER_BODY)))
+        .timeout_recv_body(Some(timeout.saturating_mul(TIMEOUTS_PER_BODY)))
+        .timeout_connect(Some(timeout))
+        .timeout_per_read(Some(timeout))
+        .timeout_per_write(Some(timeout));
     if is_encrypted {
         let found = rustls_native_certs::load_native_certs();
         if let (true, Some(error)) = (found.certs.is_empty(), found.errors.into_iter().next()) {

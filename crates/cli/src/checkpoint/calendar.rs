@@ -19,7 +19,7 @@ pub(super) fn age(since: Duration) -> Duration {
 }
 
 /// `12 s`, `5 min`, `3 h`, `2 d`.
-pub(super) fn show_age(age: Duration) -> String {
+pub(crate) fn show_age(age: Duration) -> String {
     match age.as_secs() {
         seconds @ 0..120 => format!("{seconds} s"),
         seconds @ 120..7200 => format!("{} min", seconds / 60),

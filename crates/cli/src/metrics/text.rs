@@ -59,6 +59,8 @@ const COPY: Metrics<CheckpointStatus> = metrics! { CheckpointStatus:
 
 const COPIES: Metrics<Copies> = metrics! { Copies:
     plurix_copies_failing gauge are_failing "Whether checkpoints cannot be copied."
+    plurix_backup_objects_repaired_total counter repaired "Backup objects that disappeared and were uploaded again."
+    plurix_backups_incomplete gauge incomplete "Retained backups that lack objects and cannot be repaired."
 };
 
 const STATION: Metrics<StationStatus> = metrics! { StationStatus:

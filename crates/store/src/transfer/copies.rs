@@ -21,7 +21,7 @@ use crate::image::format::{self, BLOCK_BYTES};
 use crate::inspect::{Inspection, Progress, verify_image};
 use crate::manifest::{Checkpoint, Manifest, Origin};
 use crate::preamble::Fault;
-use crate::real::{make_directory, rename};
+use crate::real::{RealDirectory, make_directory, rename};
 
 /// What must be known of a checkpoint beside its images, to make a store of both.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -142,6 +142,27 @@ impl Description {
             checksum: image.footer_crc,
             bytes: image.bytes,
         })
+    }
+
+    /// Has `download` write one of the [`images`](Self::images) into the directory `scratch`, and
+    /// checks every byte of it. The outer error is a failed download, the inner one is damage.
+    pub fn verify_image(
+        &self,
+        image: &ImageCopy,
+        scratch: &Path,
+        download: &mut dyn FnMut(&ImageCopy, &Path) -> io::Result<()>,
+    ) -> io::Result<Result<(), ImageError>> {
+        let record = self.manifest.image(image.id);
+        let record = record.ok_or(io::ErrorKind::InvalidInput)?;
+        std::fs::create_dir_all(scratch.join(format::DIRECTORY))?;
+        download(image, &scratch.join(format::name(image.id)))?;
+        let directory = RealDirectory::new(scratch);
+        Ok(verify_image(
+            &directory,
+            self.cluster(),
+            record,
+            &mut |_| {},
+        ))
     }
 }
 

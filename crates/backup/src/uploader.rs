@@ -1,0 +1,268 @@
+//! One backup round: compare the location with the data directory, upload what is missing, and
+//! expire old backups. Every round lists the location again, because objects can disappear at any
+//! time, for example through a bucket's lifecycle rule.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+
+use plurix_store::{Description, Inspection, RealDisk};
+
+use crate::catalog::{self, IMAGES, Name, Position, image_name, image_prefix, position};
+use crate::objects::Target;
+use crate::timeline::{self, Timeline};
+use crate::{BackupError, CopierOptions, Notice};
+
+/// The state that outlives a round.
+pub(crate) struct Uploader {
+    target: Target,
+    timeline: Timeline,
+    /// The retained backups of this timeline, remembered so that they can be uploaded again.
+    retained: BTreeMap<Position, Description>,
+}
+
+/// The objects of this timeline that the location holds, with their lengths in bytes.
+struct Listing {
+    descriptions: BTreeMap<Name, u64>,
+    images: BTreeMap<String, u64>,
+    highest_timeline: u64,
+}
+
+impl Uploader {
+    /// Finds the timeline of the data directory in the location, or starts a new one.
+    pub(crate) fn start(
+        options: &CopierOptions,
+        target: Target,
+        newest: &Description,
+    ) -> Result<Self, BackupError> {
+        let local = |source| local_error(options, source);
+        let stored_id = timeline::load_id(&options.dir).map_err(local)?;
+        let names = catalog::names(&target)?;
+        let mut own = Vec::new();
+        for &name in names.keys() {
+            let backup = catalog::read(&target, name)?;
+            let description = backup.and_then(|backup| backup.description);
+            let found = description.as_ref().map(Description::cluster);
+            if let Some(found) = found.filter(|found| *found != newest.cluster()) {
+                return Err(BackupError::OtherCluster {
+                    location: options.location.clone(),
+                    found,
+                    own: newest.cluster(),
+                });
+            }
+            if Some(name.timeline.id) == stored_id {
+                own.push((name, description));
+            }
+        }
+        // A directory that was reset to a file system snapshot still has its timeline id, but is
+        // behind its own backups or contradicts them.
+        let has_forked = own.iter().any(|(name, description)| {
+            let differs =
+                |it: &Description| it.checkpoint().taken_at_ms != newest.checkpoint().taken_at_ms;
+            name.position > position(newest)
+                || name.position == position(newest) && description.as_ref().is_some_and(differs)
+        });
+        if has_forked {
+            own.clear();
+        }
+        let timeline = match own.last() {
+            Some((name, _)) => name.timeline,
+            None => Timeline {
+                number: timeline::highest(names.keys()).saturating_add(1),
+                id: match stored_id {
+                    Some(id) if !has_forked => id,
+                    _ => timeline::create_id(&options.dir).map_err(local)?,
+                },
+            },
+        };
+        let mut retained = BTreeMap::new();
+        for (name, description) in own {
+            match description {
+                Some(description) => drop(retained.insert(name.position, description)),
+                // This round replaces the unreadable description.
+                None if name.position == position(newest) => target.remove(&name.object())?,
+                None => {}
+            }
+        }
+        Ok(Self {
+            target,
+            timeline,
+            retained,
+        })
+    }
+
+    /// Backs up the newest checkpoint, repairs the retained backups, and expires the others.
+    pub(crate) fn round(
+        &mut self,
+        options: &CopierOptions,
+        notify: &mut dyn FnMut(Notice),
+    ) -> Result<(), BackupError> {
+        let mut listing = self.list()?;
+        notify(self.newest_complete(&listing));
+        let missing = self.retained.values();
+        let missing: BTreeSet<_> = missing.flat_map(|it| self.missing(it, &listing)).collect();
+
+        // Inspected after the listing, which may be slow: the page server prunes checkpoints.
+        let local = Inspection::open(&RealDisk::new(&options.dir))?;
+        let newest = local.describe(None)?;
+        let uploaded = self.retained.get(&position(&newest)).cloned();
+        let is_new = uploaded.is_none();
+        let older = self.retained.values().rev().cloned();
+        let backups: Vec<_> = is_new.then_some(newest).into_iter().chain(older).collect();
+        for backup in backups {
+            let result = self.upload(options, &backup, &local, &mut listing);
+            notify(self.newest_complete(&listing));
+            result?;
+        }
+        let still_missing = self.retained.values();
+        let still_missing = still_missing.flat_map(|it| self.missing(it, &listing));
+        let still_missing: BTreeSet<_> = still_missing.collect();
+        let repaired = missing.difference(&still_missing).count() as u64;
+        if repaired > 0 {
+            notify(Notice::Repaired(repaired));
+        }
+        let lost = self.retained.values();
+        let lost = lost.filter(|it| !self.missing(it, &listing).is_empty());
+        notify(Notice::Incomplete(lost.count() as u64));
+        self.expire(options.keep.max(1), &listing)
+    }
+
+    fn list(&self) -> Result<Listing, BackupError> {
+        let mut descriptions = catalog::names(&self.target)?;
+        let highest_timeline = timeline::highest(descriptions.keys()).max(self.timeline.number);
+        descriptions.retain(|name, _| name.timeline == self.timeline);
+        let (mut images, prefix) = (self.target.list(IMAGES)?, image_prefix(self.timeline));
+        images.retain(|name, _| name.starts_with(&prefix));
+        Ok(Listing {
+            descriptions,
+            images,
+            highest_timeline,
+        })
+    }
+
+    /// Identifies the objects of a backup that are absent or have the wrong length.
+    fn missing(&self, backup: &Description, listing: &Listing) -> Vec<String> {
+        let images = backup.images();
+        let images = images.map(|image| (image_name(self.timeline, &image), image.bytes));
+        let images = images.filter(|(name, bytes)| listing.images.get(name) != Some(bytes));
+        let mut missing: Vec<_> = images.map(|(name, _)| name).collect();
+        let found = listing.description(position(backup));
+        if found.is_none_or(|(_, bytes)| bytes != backup.encode().len() as u64) {
+            missing.push(format!("{:?}", position(backup)));
+        }
+        missing
+    }
+
+    fn newest_complete(&self, listing: &Listing) -> Notice {
+        let mut backups = self.retained.values().rev();
+        let newest = backups.find(|backup| self.missing(backup, listing).is_empty());
+        Notice::Newest(newest.map(|backup| backup.checkpoint().clone()))
+    }
+
+    /// Uploads the missing objects of `backup`, unless the data directory no longer has them all.
+    fn upload(
+        &mut self,
+        options: &CopierOptions,
+        backup: &Description,
+        local: &Inspection,
+        listing: &mut Listing,
+    ) -> Result<(), BackupError> {
+        if self.missing(backup, listing).is_empty() {
+            return Ok(());
+        }
+        let checkpoints = local.checkpoints().iter();
+        let checkpoints = checkpoints.filter_map(|it| local.describe(Some(it.id)).ok());
+        let available: BTreeSet<_> = checkpoints
+            .flat_map(|it| it.images().collect::<Vec<_>>())
+            .collect();
+        // An open file stays readable if the page server prunes it.
+        let mut files = Vec::new();
+        for image in backup.images() {
+            let name = image_name(self.timeline, &image);
+            if listing.images.get(&name) == Some(&image.bytes) {
+                continue;
+            }
+            if !available.contains(&image) {
+                return Ok(());
+            }
+            match File::open(local.image_path(image.id)) {
+                Ok(file) => files.push((name, file, image.bytes)),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    let now = Inspection::open(&RealDisk::new(&options.dir))?.describe(None)?;
+                    let is_pruned = now.images().all(|needed| needed != image);
+                    return if is_pruned {
+                        Ok(())
+                    } else {
+                        Err(local_error(options, error))
+                    };
+                }
+                Err(error) => return Err(local_error(options, error)),
+            }
+        }
+        for (name, mut file, bytes) in files {
+            self.target.put(&name, &mut file, bytes)?;
+            listing.images.insert(name, bytes);
+        }
+        let (position, encoded) = (position(backup), backup.encode());
+        let (found, bytes) = (listing.description(position), encoded.len() as u64);
+        if found.is_none_or(|(_, found)| found != bytes) {
+            let new = Name {
+                timeline: self.timeline,
+                position,
+                highest_seen: listing.highest_timeline,
+            };
+            let name = found.map_or(new, |(name, _)| name);
+            self.target.put(&name.object(), &mut &encoded[..], bytes)?;
+            listing.descriptions.insert(name, bytes);
+        }
+        self.retained.insert(position, backup.clone());
+        Ok(())
+    }
+
+    /// Retains the newest `count` complete backups of this timeline. Incomplete ones remain while
+    /// they are among the newest `count`, in case an operator can recover their objects.
+    fn expire(&mut self, count: usize, listing: &Listing) -> Result<(), BackupError> {
+        let complete = self.retained.iter().rev();
+        let complete = complete.filter(|(_, backup)| self.missing(backup, listing).is_empty());
+        let mut kept = newest_distinct(complete.map(|(position, _)| *position), count);
+        let listed = listing.descriptions.keys().rev().map(|name| name.position);
+        kept.extend(newest_distinct(listed, count));
+        for name in listing.descriptions.keys() {
+            if !kept.contains(&name.position) {
+                self.target.remove(&name.object())?;
+            }
+        }
+        self.retained.retain(|position, _| kept.contains(position));
+        if self.retained.len() < kept.len() {
+            // An unreadable description may need any of the images.
+            return Ok(());
+        }
+        let needed = self.retained.values().flat_map(Description::images);
+        let needed: BTreeSet<_> = needed.map(|it| image_name(self.timeline, &it)).collect();
+        let mut unneeded = listing.images.keys().filter(|name| !needed.contains(*name));
+        unneeded.try_for_each(|name| self.target.remove(name))
+    }
+}
+
+impl Listing {
+    fn description(&self, position: Position) -> Option<(Name, u64)> {
+        let mut all = self
+            .descriptions
+            .iter()
+            .map(|(name, bytes)| (*name, *bytes));
+        all.find(|(name, _)| name.position == position)
+    }
+}
+
+/// Takes the first `count` positions of different checkpoints. Each restart uploads the newest
+/// checkpoint under a new term, and a crash loop must not expire the older checkpoints.
+fn newest_distinct(positions: impl Iterator<Item = Position>, count: usize) -> BTreeSet<Position> {
+    let mut seen = BTreeSet::new();
+    let distinct = positions.filter(|[_, _, checkpoint]| seen.insert(*checkpoint));
+    distinct.take(count).collect()
+}
+
+fn local_error(options: &CopierOptions, source: io::Error) -> BackupError {
+    let path = options.dir.clone();
+    BackupError::Local { path, source }
+}
