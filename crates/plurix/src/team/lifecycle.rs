@@ -330,6 +330,7 @@ fn discard_checkpoints(station: &Station, name: &str, id: TeamId) -> Result<()> 
         rank: 0,
         key: 0,
         addresses: Vec::new(),
+        incarnations: vec![station.incarnation()],
         team: id,
     };
     let client = form::line_client(station, &formation, &TeamOptions::new(name));
