@@ -256,7 +256,7 @@ impl ServerSettings {
 
     /// Time without a response after which a member is declared failed.
     pub(crate) fn failure_timeout(&self) -> Duration {
-        self.silence
+        self.failure_timeout
     }
 
     /// Whether checkpoints shall be taken more often than by default.

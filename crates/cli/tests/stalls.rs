@@ -107,7 +107,7 @@ fn a_station_that_was_stopped_for_half_a_minute_works_again() {
 
 #[test]
 fn a_run_replaces_a_stopped_station_and_a_stopped_page_server() {
-    let mut command = plurix("run bank --stations 2 --seconds 60 --silence 500ms");
+    let mut command = plurix("run bank --stations 2 --seconds 60 --failure-timeout 500ms");
     let log = tempfile::NamedTempFile::new().unwrap();
     let mut run = command.stderr(log.reopen().unwrap()).spawn().unwrap();
     let supervisor = rustix::process::Pid::from_child(&run);
