@@ -47,7 +47,7 @@ impl Observer {
     /// Joins the cluster.
     pub(crate) fn join(address: Address, mut options: plurix::Options) -> plurix::Result<Self> {
         options.observer = true;
-        options.join_timeout = std::time::Duration::ZERO;
+        options.join_timeout = Duration::ZERO;
         let station = Station::join(&address, options.clone())?;
         Ok(Self {
             address,
