@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use plurix::error::SessionRefusal;
 use plurix::team::TeamError;
 use plurix::{ErrorKind, Station};
-use plurix_programs::{Ending, LOST, Output, RETRY, SEATS_MAX};
+use plurix_programs::{EXCLUDED, Ending, LOST, Output, RETRY, SEATS_MAX};
 
 use crate::life::{self, with_worker};
 use crate::memory::{self, Control, Seat, at, control};
@@ -84,8 +84,10 @@ fn restart_code(why: &TeamError) -> i32 {
         | TeamError::OutOfReach(_)
         | TeamError::LongAddress(_)
         | TeamError::Absent(_)
+        | TeamError::RestartLimit { .. }
         | TeamError::BadLine(_)
         | TeamError::LineForgotten(_) => RETRY,
+        TeamError::Excluded { .. } => EXCLUDED,
         _ => LOST,
     }
 }
@@ -154,6 +156,7 @@ fn write_down(exit_code: i32, failure: Option<&str>) -> plurix::Result<bool> {
         return Ok(false);
     }
     let ending = Ending {
+        observer: start::incarnation().unwrap_or_else(|| station.incarnation()),
         exit_code,
         failure,
         rest: &rest,

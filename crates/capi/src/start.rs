@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use plurix::error::SessionRefusal;
 use plurix::net::{Address, Credentials, Secret};
 use plurix::team::{Addresses, LineOptions, TeamOptions};
-use plurix::{CheckpointStrategy, Departure, ErrorKind, Options, Result, Station};
+use plurix::{CheckpointStrategy, Departure, ErrorKind, Incarnation, Options, Result, Station};
 use plurix_programs::{GLOBALS, MEMORY, ProgramError, environment, find, register};
 use rustix::process::{Signal, getppid, set_parent_process_death_signal};
 use rustix::thread::set_name;
@@ -44,6 +44,7 @@ struct Place {
 static PLACE: OnceLock<Place> = OnceLock::new();
 /// How the station leaves that is busy with the team.
 static DEPARTURE: OnceLock<Departure> = OnceLock::new();
+static INCARNATION: OnceLock<Incarnation> = OnceLock::new();
 /// The heap's first page that the program has.
 static FIRST_PAGE: OnceLock<u64> = OnceLock::new();
 
@@ -136,6 +137,7 @@ fn run(place: &Place, arguments: Arguments) -> std::result::Result<(), ProgramEr
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
     let mut station = join(place, STATIONS)?;
     DEPARTURE.get_or_init(|| station.departure());
+    INCARNATION.get_or_init(|| station.incarnation());
     if !register(&mut station, place.program, place.seat as usize)? {
         ending::leave(0);
     }
@@ -235,6 +237,11 @@ fn passes(error: &plurix::Error) -> bool {
 pub(crate) fn join_again() -> Result<(Station, u64)> {
     let place = PLACE.get().expect("a program that runs was told its place");
     Ok((join(place, LAST_STATIONS)?, place.program))
+}
+
+/// The incarnation in which this worker joined the cluster, once it has.
+pub(crate) fn incarnation() -> Option<Incarnation> {
+    INCARNATION.get().copied()
 }
 
 /// The station leaves that is busy with the team.

@@ -9,7 +9,7 @@
 //! Stations claim free slots without coordination. Each one raises its [quota] the longer a slot
 //! stays free, which spreads the workers evenly and moves a lost station's workers within 0.3 s.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Write};
@@ -23,13 +23,14 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 use plurix::net::Address;
-use plurix::{Result, Station};
+use plurix::{ErrorKind, Incarnation, Result, Station};
 use rustix::fs::{MemfdFlags, memfd_create};
+use tracing::warn;
 
 use crate::record::{Record, directory, directory_mut, record};
 use crate::submit::Texts;
 use crate::supervisor::Supervisor;
-use crate::{Ending, finish, slots};
+use crate::{EXCLUDED, Ending, finish, slots};
 
 /// The names by which a program's process is told what it is.
 pub mod environment {
@@ -54,6 +55,9 @@ pub mod environment {
 const TAKEOVER_DELAYS_MS: [u128; 3] = [150, 200, 300];
 /// The same for a new job, whose stations may still be starting.
 const START_DELAYS_MS: [u128; 3] = [50, 100, 500];
+/// A station that was excluded from a job claims one of its slots again only if the slot has been
+/// free for this long, which means that no other station is left.
+const EXCLUDED_DELAY: Duration = Duration::from_secs(5);
 /// Interval between two calls of [`Host::look`] while a deadline is running, and otherwise.
 const BUSY_PERIOD: Duration = Duration::from_millis(10);
 const IDLE_PERIOD: Duration = Duration::from_millis(100);
@@ -74,6 +78,8 @@ pub struct Host {
     running: BTreeMap<(u64, usize), Arc<Supervisor>>,
     /// Since when this station has seen a program lack somebody.
     lacking: BTreeMap<u64, Instant>,
+    /// Jobs from which this host was excluded because it cannot reach another of their hosts.
+    excluded: BTreeSet<u64>,
     files: BTreeMap<u64, Arc<Executable>>,
     events: Sender<Failure>,
     failures: Receiver<Failure>,
@@ -82,6 +88,8 @@ pub struct Host {
 /// A process has ended so that the program must.
 #[derive(Debug)]
 struct Failure {
+    /// The incarnation of this station that claimed the slot.
+    owner: Incarnation,
     number: u64,
     exit_code: i32,
     text: String,
@@ -108,6 +116,7 @@ impl Host {
             options,
             running: BTreeMap::new(),
             lacking: BTreeMap::new(),
+            excluded: BTreeSet::new(),
             files: BTreeMap::new(),
             events,
             failures,
@@ -116,18 +125,8 @@ impl Host {
 
     /// Looks what programs need; to be called now and then, by a station that hears of changes meanwhile.
     pub fn look(&mut self, station: &mut Station) -> Result<()> {
-        while let Ok(Failure {
-            number,
-            exit_code,
-            text,
-        }) = self.failures.try_recv()
-        {
-            let ending = Ending {
-                exit_code,
-                failure: Some(&text),
-                rest: &[],
-            };
-            finish(station, number, &ending)?;
+        while let Ok(failure) = self.failures.try_recv() {
+            self.handle(station, &failure)?;
         }
         let found = station.transaction(|tx| {
             let Some(directory) = directory(tx)? else {
@@ -160,6 +159,37 @@ impl Host {
             self.check_workers(station, record.number)?;
         }
         Ok(())
+    }
+
+    /// Fails the job of a worker that cannot be restarted, or leaves the job to other hosts.
+    fn handle(&mut self, station: &mut Station, failure: &Failure) -> Result<()> {
+        let number = failure.number;
+        if failure.exit_code == EXCLUDED {
+            if self.excluded.insert(number) {
+                warn!(target: "plurix::progress", "job {number}: {}", failure.text);
+            }
+            // `end_others` then kills the remaining workers of the job on this host.
+            return station.transaction(|tx| {
+                if let Some(at) = record(tx, number)? {
+                    let claims = tx.get_mut(at)?.claims.iter_mut();
+                    claims
+                        .filter(|claim| **claim == failure.owner.0)
+                        .for_each(|claim| *claim = 0);
+                }
+                Ok(())
+            });
+        }
+        let ending = Ending {
+            observer: failure.owner,
+            exit_code: failure.exit_code,
+            failure: Some(&failure.text),
+            rest: &[],
+        };
+        match finish(station, number, &ending) {
+            // The worker failed while this host was cut off, and the job has continued elsewhere.
+            Err(error) if matches!(error.kind(), ErrorKind::Team(_)) => Ok(()),
+            finished => finished.map(drop),
+        }
     }
 
     /// The longest time until the next call of [`look`](Self::look).
@@ -218,6 +248,7 @@ impl Host {
         });
         let is_known = |number: &u64| running.iter().any(|record| record.number == *number);
         self.files.retain(|number, _| is_known(number));
+        self.excluded.retain(is_known);
         self.lacking.retain(|number, _| is_known(number));
     }
 
@@ -234,6 +265,9 @@ impl Host {
             _ => TAKEOVER_DELAYS_MS,
         };
         let since = *self.lacking.entry(number).or_insert_with(Instant::now);
+        if self.excluded.contains(&number) && since.elapsed() < EXCLUDED_DELAY {
+            return Ok(());
+        }
         let quota = quota(
             record.seats as usize,
             station.members(),
@@ -275,6 +309,7 @@ impl Host {
         let place = Arc::new(Supervisor::default());
         self.running.insert((number, seat), Arc::clone(&place));
         let (options, events) = (self.options.clone(), self.events.clone());
+        let owner = station.incarnation();
         let keep = move || {
             let start = || {
                 file.start(&options, (number, seat)).map_err(|error| {
@@ -285,6 +320,7 @@ impl Host {
                 let text = format!("worker {seat}: {text}");
                 // Without a host there is nobody to tell.
                 let _ = events.send(Failure {
+                    owner,
                     number,
                     exit_code,
                     text,
@@ -296,6 +332,7 @@ impl Host {
             let text = format!("cannot start a thread: {error}");
             let exit_code = 1;
             let _ = self.events.send(Failure {
+                owner,
                 number,
                 exit_code,
                 text,

@@ -31,7 +31,8 @@ pub use layout::{GLOBALS, Layout, MEMORY, OUTPUT_BYTES, STACK_BYTES, UNIT_BYTES}
 pub use oom::OomWatch;
 pub use output::{Entry, MODELS, Output, Stream};
 pub use record::{
-    Ending, LOST, Program, RETRY, SEATS_MAX, State, cancel, find, finish, grow, list, poll,
+    EXCLUDED, Ending, LOST, Program, RETRY, SEATS_MAX, State, cancel, find, finish, grow, list,
+    poll,
 };
 pub use slots::{WaitReporter, register};
 pub use submit::{Submission, submit, submit_and};

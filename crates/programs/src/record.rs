@@ -11,6 +11,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use plurix::team::Consistency;
+use plurix::team::TeamError;
 use plurix::{Incarnation, Ptr, Result, Station, Transaction, plain};
 
 use crate::{Layout, ProgramError};
@@ -22,6 +23,9 @@ pub const LOST: i32 = 75;
 /// Exit code of a worker process that has printed an error which may be transient. It is restarted
 /// after a back-off, and the job fails with that error if it recurs.
 pub const RETRY: i32 = 76;
+/// Exit code of a process whose host was [excluded](plurix::team::TeamError::Excluded) from its
+/// team. The process must be replaced on another host.
+pub const EXCLUDED: i32 = 77;
 
 const DIRECTORY: &str = "programs";
 
@@ -110,6 +114,9 @@ impl State {
 /// How a program ends.
 #[derive(Debug, Clone, Copy)]
 pub struct Ending<'a> {
+    /// The incarnation that observed the end. If the cluster has declared it failed since, the job
+    /// has continued without it, and the ending is rejected.
+    pub observer: Incarnation,
     /// Its exit code: 128 and the signal, if one has ended it.
     pub exit_code: i32,
     /// What was wrong, if something was.
@@ -295,7 +302,10 @@ pub fn poll(station: &mut Station, number: u64) -> std::result::Result<Program, 
     found.ok_or(ProgramError::Unknown(number))
 }
 
-/// Ends a program that runs, unless somebody has ended it; returns whether this was it.
+/// Ends a running job. Returns `false` if it had already ended.
+///
+/// # Errors
+/// [`TeamError::Fenced`] if [`Ending::observer`] has been declared failed.
 pub fn finish(station: &mut Station, number: u64, ending: &Ending<'_>) -> Result<bool> {
     let rest = match ending.rest {
         [] => Ptr::null(),
@@ -306,6 +316,10 @@ pub fn finish(station: &mut Station, number: u64, ending: &Ending<'_>) -> Result
         None => State::Ended,
     };
     end(station, number, state, |tx, record| {
+        // A takeover writes the record, so this transaction conflicts with it and checks again.
+        if !tx.is_alive(ending.observer) {
+            return Err(TeamError::Fenced.into());
+        }
         record.rest = rest;
         record.exit_code = ending.exit_code.into();
         if let Some(failure) = ending.failure {

@@ -5,6 +5,7 @@
 //! | exits with code 0 | nothing: it has recorded the end of the job |
 //! | exits with [`LOST`], is killed, or is declared failed | it is restarted immediately |
 //! | exits with [`RETRY`], or runs out of memory | it is restarted after a back-off |
+//! | exits with [`EXCLUDED`] | the station gives up all its slots of the job |
 //! | exits with another code, or crashes | the job fails |
 //!
 //! The job also fails when restarts reach a [limit](crate::restart).
@@ -20,7 +21,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use crate::oom::OomWatch;
 use crate::restart::{Cause, Restarts};
 use crate::slots::Session;
-use crate::{LOST, RETRY};
+use crate::{EXCLUDED, LOST, RETRY};
 
 /// Bytes that are kept of the end of a process's messages.
 const MESSAGES_BYTES_MAX: usize = 16 << 10;
@@ -220,6 +221,7 @@ impl Process {
         let signal = match status.code() {
             Some(LOST) => return (interrupted, last("another worker was lost")),
             Some(RETRY) => return (Some(Cause::Error), last("it reported no cause")),
+            Some(EXCLUDED) => return (None, last("this host was excluded from the job")),
             Some(code) => return (None, all(format!("exit code {code}"))),
             None => status.signal().unwrap_or(0),
         };
