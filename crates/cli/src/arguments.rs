@@ -19,6 +19,8 @@ const EXAMPLES: &str = "\
 Examples:
   plurix run raytrace --stations 3 --kill 2@1s --out balls.png
       a whole cluster on this machine; one station is killed after a second and replaced
+  plurix run --hosts a,b,c ./program
+      a program on three hosts, over SSH; any one of them may fail
   plurix page-server --dir heap --listen 0.0.0.0:7700 --keys keys
   plurix station --join node-1:7700 --keys keys
       a cluster of several machines, one command on each
@@ -49,7 +51,7 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a program on a page server and several stations, all on this machine.
+    /// Run a program on a page server and several stations, on this machine or on several.
     Run(Box<run::Options>),
     /// Be a page server: order commits, serve pages, keep the log.
     PageServer(Box<page_server::Options>),
@@ -100,6 +102,9 @@ pub(crate) enum Command {
     Completions(shell::CompletionsOptions),
     /// Write manual pages of all commands.
     Man(shell::ManOptions),
+    /// Supervise one host of `plurix run --hosts`.
+    #[command(hide = true)]
+    Agent(run::hosts::agent::Options),
 }
 
 /// The grammar itself, for those who describe it.

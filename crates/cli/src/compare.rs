@@ -350,6 +350,8 @@ impl Runner {
     ) -> anyhow::Result<Result<Value, String>> {
         let child = Command::new(&self.plurix)
             .args(arguments)
+            // Comparisons run on this machine, also inside a Slurm allocation.
+            .env_remove("SLURM_JOB_ID")
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())

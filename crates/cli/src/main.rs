@@ -104,6 +104,7 @@ fn main() -> ExitCode {
     }
     let exit = match command {
         Command::Run(options) => run::run(*options),
+        Command::Agent(options) => run::hosts::agent::run(&options),
         Command::PageServer(options) => page_server::run(&options),
         Command::Station(options) => station::run(&options),
         Command::Status(options) => status::run(&options),

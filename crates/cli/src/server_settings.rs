@@ -259,6 +259,11 @@ impl ServerSettings {
         self.failure_timeout
     }
 
+    /// Whether `--snoop` is on.
+    pub(crate) fn snoops(&self) -> bool {
+        self.snoop.how != Snooping::Off
+    }
+
     /// Whether checkpoints shall be taken more often than by default.
     pub(crate) fn is_hasty(&self) -> bool {
         matches!(self.every, Every::Time(every) if every < EVERY_DEFAULT)

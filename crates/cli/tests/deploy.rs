@@ -7,7 +7,7 @@ use std::process::Command;
 use plurix_skip::require_program;
 use serde_json::Value;
 
-use crate::common::{PLURIX, json};
+use crate::common::PLURIX;
 
 fn deploy() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy")
@@ -117,56 +117,4 @@ fn rust_version() -> String {
         .lines()
         .find_map(|line| line.strip_prefix("rust-version = "));
     line.unwrap().trim_matches('"').to_owned()
-}
-
-/// With stand-ins for Slurm's own commands, the job's script makes a cluster, runs the program, and ends all.
-#[test]
-fn the_job_script_runs_a_cluster_from_its_beginning_to_its_end() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name).display().to_string();
-    json(&format!("keys init {} --json", path("authority")));
-    let issue = "--name n --host localhost --host 127.0.0.1 --json --out";
-    json(&format!(
-        "keys issue {} {issue} {}",
-        path("authority"),
-        path("keys")
-    ));
-    let stand_in = |name: &str, body: &str| {
-        let file = dir.path().join(name);
-        fs::write(&file, format!("#!/bin/bash\n{body}\n")).unwrap();
-        succeeds(Command::new("chmod").arg("755").arg(file));
-    };
-    stand_in("scontrol", "echo localhost");
-    stand_in("srun", "while [[ $1 == --* ]]; do shift; done; exec \"$@\"");
-    let port = std::net::TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .port();
-    let script = text("slurm/plurix.sbatch").replace("7700", &port.to_string());
-    let script = script.replace("0.0.0.0", "127.0.0.1");
-    let bin = Path::new(PLURIX).parent().unwrap().display();
-    let search = format!(
-        "{}:{bin}:{}",
-        dir.path().display(),
-        std::env::var("PATH").unwrap()
-    );
-    let program = "until plurix status --join $PLURIX_ADDRESS > status 2>&1 && grep -q works status; \
-                   do sleep 0.1; done; echo seen";
-    let said = succeeds(
-        Command::new("timeout")
-            .args([
-                "--kill-after=10",
-                "60",
-                "bash",
-                "-c",
-                &script,
-                "plurix.sbatch",
-            ])
-            .args(["bash", "-c", program])
-            .current_dir(dir.path())
-            .env("PATH", search)
-            .env("SLURM_JOB_NODELIST", "localhost"),
-    );
-    assert!(said.contains("seen"), "{said}");
 }

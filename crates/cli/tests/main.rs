@@ -19,6 +19,7 @@ mod hosts;
 mod images;
 mod insight;
 mod keys;
+mod launcher;
 mod limits;
 mod logs;
 mod members;

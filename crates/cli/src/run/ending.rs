@@ -14,9 +14,9 @@ use crate::member_events::MemberLine;
 /// The coordinator may be in the middle of a computation.
 const COORDINATOR_GRACE: Duration = Duration::from_millis(500);
 /// A station may be in the middle of an activity.
-const STATION_GRACE: Duration = Duration::from_secs(1);
+pub(super) const STATION_GRACE: Duration = Duration::from_secs(1);
 /// A page server may have to wait for its disk.
-const SERVER_GRACE: Duration = Duration::from_secs(10);
+pub(super) const SERVER_GRACE: Duration = Duration::from_secs(10);
 
 impl Supervisor {
     pub(super) fn end(&mut self) {
@@ -26,6 +26,14 @@ impl Supervisor {
                 interrupt.interrupt();
             }
             self.wait(COORDINATOR_GRACE, |run| !run.is_coordinated);
+        }
+        if let Some(remote) = &mut self.remote {
+            let is_impatient = || self.inbox.try_iter().any(|it| matches!(it, Event::Stop));
+            for host in remote.end(is_impatient) {
+                self.view.line(format_args!(
+                    "host {host} is unreachable; if it is still running, its agent will stop by itself"
+                ));
+            }
         }
         self.end_those(STATION_GRACE, |who| !who.is_server());
         self.end_those(SERVER_GRACE, Who::is_server);

@@ -129,7 +129,11 @@ impl Supervisor {
 
     /// A process has said something that is for people.
     fn said(&mut self, who: Who, text: String) {
-        self.view.line(format_args!("{who}: {text}"));
+        if text.starts_with("warning: ") || text.contains(" WARN ") {
+            self.view.announce(format_args!("{who}: {text}"));
+        } else {
+            self.view.line(format_args!("{who}: {text}"));
+        }
         self.slots.entry(who).or_default().last_line = text;
     }
 
@@ -244,6 +248,7 @@ impl Supervisor {
         };
         self.kills.back(who, at, &ready, term);
         if let Ready::PageServer(server) = ready {
+            self.tally.cluster.clone_from(&server.cluster);
             if server.leads {
                 self.leader = Some(who);
             }

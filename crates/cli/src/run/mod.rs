@@ -1,4 +1,5 @@
-//! `plurix run`: a program on a page server and several stations, all on this machine.
+//! `plurix run`: a program on a page server and several stations, on this machine or, through
+//! [`hosts`], on several.
 //!
 //! ```text
 //!   main thread: supervisor               events              threads
@@ -18,6 +19,7 @@ mod clock;
 mod coordinator;
 mod ending;
 mod event;
+pub(crate) mod hosts;
 mod kills;
 mod members;
 mod place;
@@ -37,6 +39,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::parser::ValueSource;
 use clap::{ArgMatches, Args};
 use plurix::net::Address;
 use plurix_apps::AppCommand;
@@ -52,6 +55,7 @@ use crate::timeline::TimelineFile;
 use crate::units::{parse_bytes, parse_duration};
 use crate::{Exit, Usage, output};
 use chaos::{AFTERMATH, ChaosOptions};
+use hosts::{HostOptions, Hosts};
 use plan::{Kill, Victim, Who};
 use supervisor::{Outcome, Supervisor};
 
@@ -59,6 +63,8 @@ const EXAMPLES: &str = "\
 Examples:
   plurix run raytrace --stations 3 --kill 2@1s --out balls.png
       three stations render a picture; after a second number 2 is killed, and replaced
+  plurix run --hosts a,b,c --dir job ./program
+      runs on three hosts over SSH; if this machine fails, the same command attaches again
   plurix run wordcount book.txt --stations 2 --json
   plurix run bank --stations 4 --kill server@500ms --durability durable
   plurix run bank --stations 3 --chaos 30s --timeline chaos.html
@@ -88,13 +94,14 @@ pub(crate) struct Options {
     pub(crate) app: AppCommand,
     #[arg(skip)]
     pub(crate) passed_on: PassedOn,
-    /// How many stations work.
+    /// How many stations work. With several hosts, the default is one per host.
     #[arg(
         long, global = true, value_name = "N", default_value_t = 2,
         value_parser = clap::value_parser!(u32).range(1..=1000)
     )]
     pub(crate) stations: u32,
     /// How many page servers have the heap. Of three or five, a minority may be lost with their disks.
+    /// With three or more hosts, the default is 3.
     #[arg(
         long, global = true, value_name = "N", default_value_t = 1,
         value_parser = clap::value_parser!(u32).range(1..=9)
@@ -138,6 +145,8 @@ pub(crate) struct Options {
     #[arg(long, short, global = true)]
     quiet: bool,
     #[command(flatten)]
+    hosts: HostOptions,
+    #[command(flatten)]
     settings: ServerSettings,
 }
 
@@ -148,11 +157,18 @@ pub(crate) struct PassedOn {
     pub(crate) protection: Vec<OsString>,
     pub(crate) restore: Vec<OsString>,
     pub(crate) logging: Vec<OsString>,
+    /// Whether `--stations` was given. Its default depends on the hosts.
+    has_stations: bool,
+    /// Whether `--page-servers` was given. Its default depends on the hosts.
+    has_page_servers: bool,
 }
 
 impl PassedOn {
     pub(crate) fn of(matches: &ArgMatches) -> Self {
+        let is_given = |id| matches.value_source(id) != Some(ValueSource::DefaultValue);
         Self {
+            has_stations: is_given("stations"),
+            has_page_servers: is_given("page_servers"),
             settings: given::<ServerSettings>(matches),
             protection: given::<Protection>(matches),
             restore: given::<Restore>(matches),
@@ -170,6 +186,7 @@ impl PassedOn {
 }
 
 pub(crate) fn run(mut options: Options) -> anyhow::Result<Exit> {
+    let hosts = Hosts::resolve(&mut options)?;
     check_servers(&options)?;
     options.restore.check(options.dir.as_deref())?;
     let chaos = options.chaos.plan(options.stations, options.page_servers)?;
@@ -193,7 +210,7 @@ pub(crate) fn run(mut options: Options) -> anyhow::Result<Exit> {
             .take_checkpoints_by_default(&options.settings);
     }
     let app = options.app.clone().into_app(places)?;
-    let outcome = Supervisor::start(options, chaos)?.supervise(app)?;
+    let outcome = Supervisor::start(options, chaos, hosts)?.supervise(app)?;
     match outcome {
         Outcome::Interrupted => Ok(Exit::Interrupted),
         Outcome::Finished(summary) => {

@@ -55,6 +55,11 @@ impl Probe {
         }
     }
 
+    /// Requests the status now instead of at the end of the period.
+    pub(super) fn poke(&self) {
+        self.thread.thread().unpark();
+    }
+
     /// No more questions; one that is being asked is not waited for.
     pub(super) fn end(&self) {
         self.mood.store(OVER, Ordering::Relaxed);

@@ -81,6 +81,11 @@ impl Process {
         let _ = kill_process(Pid::from_child(&self.child), signal);
     }
 
+    /// Whether it has exited, in which case this also reaps it.
+    pub(super) fn has_exited(&mut self) -> bool {
+        !matches!(self.child.try_wait(), Ok(None))
+    }
+
     /// Waits for its end; it has closed its output.
     pub(super) fn wait(mut self) -> io::Result<ExitStatus> {
         self.child.wait()

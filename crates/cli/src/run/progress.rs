@@ -74,12 +74,17 @@ impl View {
         }
     }
 
+    /// Prints a line, even with `--quiet`.
+    pub(super) fn announce(&self, text: impl Display) {
+        match &self.mode {
+            Mode::Quiet => output::note(text),
+            _ => self.line(text),
+        }
+    }
+
     /// Prints a warning, even with `--quiet`.
     pub(super) fn warning(&self, text: impl Display) {
-        match &self.mode {
-            Mode::Quiet => output::note(format_args!("warning: {text}")),
-            _ => self.line(format_args!("warning: {text}")),
-        }
+        self.announce(format_args!("warning: {text}"));
     }
 
     /// Shows how far the program is, `since` it was set up; often enough is when it is due.

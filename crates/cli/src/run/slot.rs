@@ -173,6 +173,15 @@ fn backoff(quick_deaths: u32) -> Duration {
     }
 }
 
+/// The largest peak resident memory, in bytes, of any running page server or of any station.
+pub(super) fn peak_bytes(slots: &BTreeMap<Who, Slot>, of_servers: bool) -> u64 {
+    let slots = slots
+        .iter()
+        .filter(|(who, _)| who.is_server() == of_servers);
+    let peaks = slots.filter_map(|(_, slot)| slot.process.as_ref()?.peak_bytes());
+    peaks.max().unwrap_or(0)
+}
+
 /// Kills the stations that are missing from `status`, which was requested at `asked`: the cluster
 /// has declared them failed, and they have not rejoined. Returns a message for each.
 pub(super) fn kill_dropped(

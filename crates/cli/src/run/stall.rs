@@ -17,8 +17,9 @@ const STATUS_AGE_MAX: Duration = Duration::from_secs(4);
 pub(super) struct Stall {
     /// Number of stations that the run needs.
     stations: u32,
-    /// Finished units and newest commit at `since`.
-    progress: (u64, u64),
+    /// Finished units at `since`. Commits are no sign of progress: a blocked team keeps publishing
+    /// its statistics.
+    progress: u64,
     since: Duration,
     /// Length of the stall at which the next report is due.
     report_after: Duration,
@@ -40,7 +41,7 @@ impl Stall {
     pub(super) fn new(stations: u32) -> Self {
         Self {
             stations,
-            progress: (0, 0),
+            progress: 0,
             since: Duration::ZERO,
             report_after: REPORT_AFTER,
             status: None,
@@ -56,8 +57,8 @@ impl Stall {
         self.error = Some(error);
     }
 
-    /// Returns a report if one is due. `progress` is the finished units and the newest commit.
-    pub(super) fn check(&mut self, now: Duration, progress: (u64, u64)) -> Option<StallReport> {
+    /// Returns a report if one is due. `progress` is the number of finished units.
+    pub(super) fn check(&mut self, now: Duration, progress: u64) -> Option<StallReport> {
         if progress != self.progress {
             (self.progress, self.since, self.report_after) = (progress, now, REPORT_AFTER);
         }
@@ -76,7 +77,8 @@ impl Stall {
         })
     }
 
-    fn fault(&self, now: Duration) -> Option<String> {
+    /// What is wrong with the cluster, if anything.
+    pub(super) fn fault(&self, now: Duration) -> Option<String> {
         let status = self.status.as_ref();
         let Some((_, status)) = status.filter(|(at, _)| now - *at <= STATUS_AGE_MAX) else {
             let error = self.error.as_deref().unwrap_or("no response");
@@ -103,10 +105,10 @@ mod tests {
         let seconds = Duration::from_secs;
         let mut stall = Stall::new(2);
         stall.saw_error("connection refused".to_owned());
-        assert_eq!(stall.check(seconds(6), (0, 0)), None);
-        let report = stall.check(seconds(8), (0, 0)).unwrap();
+        assert_eq!(stall.check(seconds(6), 0), None);
+        let report = stall.check(seconds(8), 0).unwrap();
         assert!(report.is_fault && report.text.contains("connection refused"));
-        assert_eq!(stall.check(seconds(9), (0, 0)), None);
+        assert_eq!(stall.check(seconds(9), 0), None);
 
         let connected = |station| StationStatus {
             station,
@@ -116,12 +118,12 @@ mod tests {
         let mut status = Status::default();
         status.stations.push(connected(1));
         stall.saw_status(seconds(14), status.clone());
-        let report = stall.check(seconds(15), (0, 0)).unwrap();
+        let report = stall.check(seconds(15), 0).unwrap();
         assert!(report.is_fault && report.text.contains("station 2"));
 
-        assert_eq!(stall.check(seconds(30), (0, 1)), None);
+        assert_eq!(stall.check(seconds(30), 1), None);
         status.stations.push(connected(2));
         stall.saw_status(seconds(37), status);
-        assert!(!stall.check(seconds(38), (0, 1)).unwrap().is_fault);
+        assert!(!stall.check(seconds(38), 1).unwrap().is_fault);
     }
 }

@@ -65,17 +65,12 @@ pub(super) struct Memory {
 impl Memory {
     /// To be asked before the processes end.
     pub(super) fn of(run: &Supervisor) -> Self {
-        let most = |of_servers| {
-            let slots = run
-                .slots
-                .iter()
-                .filter(|(who, _)| who.is_server() == of_servers);
-            let peaks = slots.filter_map(|(_, slot)| slot.process.as_ref()?.peak_bytes());
-            peaks.max().unwrap_or(0)
-        };
+        let local = |of_servers| super::slot::peak_bytes(&run.slots, of_servers);
+        let remote = run.remote.as_ref().map(|remote| remote.peak_bytes);
+        let (station_bytes, server_bytes) = remote.unwrap_or_else(|| (local(false), local(true)));
         Self {
-            station_bytes: most(false),
-            server_bytes: most(true),
+            station_bytes,
+            server_bytes,
         }
     }
 }
@@ -109,10 +104,7 @@ impl Summary {
             verified: report.verified,
             exit_code: report.exit_code,
             stations: run.options.stations,
-            cluster: run
-                .server
-                .as_ref()
-                .map_or_else(String::new, |s| s.cluster.clone()),
+            cluster: run.tally.cluster.clone(),
             wall_s: wall.as_secs_f64(),
             setup_s: set_up.duration_since(begun).as_secs_f64(),
             work_s,

@@ -12,7 +12,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail};
-use plurix::net::Credentials;
+use plurix::net::{Address, Credentials};
 use plurix::{ErrorKind, Interrupt};
 use plurix_apps::{App, AppError, Progress, Report};
 
@@ -21,6 +21,7 @@ use super::chaos::Chaos;
 use super::clock::ActiveClock;
 use super::coordinator::Coordinator;
 use super::event::{CoordinatorEvent, Event};
+use super::hosts::{self, Hosts, Interrupted, Remote};
 use super::kills::Kills;
 use super::place::Place;
 use super::plan::{Plan, Who};
@@ -37,6 +38,8 @@ use crate::{output, signals};
 
 /// The loop looks at its clocks at least this often.
 const TICK: Duration = Duration::from_millis(100);
+/// Interval between status requests to page servers on other hosts. Each is a TLS handshake.
+const REMOTE_PERIOD: Duration = Duration::from_secs(1);
 
 /// How the run ended.
 pub(super) enum Outcome {
@@ -49,6 +52,8 @@ pub(super) struct Supervisor {
     pub(super) program: PathBuf,
     credentials: Credentials,
     pub(super) place: Place,
+    /// The hosts that run the members, unless they run on this machine.
+    pub(super) remote: Option<Remote>,
     pub(super) events: Sender<Event>,
     pub(super) inbox: Receiver<Event>,
     pub(super) slots: BTreeMap<Who, Slot>,
@@ -90,14 +95,20 @@ pub(super) struct Clock {
 }
 
 impl Supervisor {
-    pub(super) fn start(mut options: Options, chaos: Option<Chaos>) -> anyhow::Result<Self> {
+    pub(super) fn start(
+        mut options: Options,
+        chaos: Option<Chaos>,
+        hosts: Option<Hosts>,
+    ) -> anyhow::Result<Self> {
         let begun = Instant::now();
         let timeline = options.timeline.take();
         timeline.as_ref().map_or(Ok(()), |file| file.check())?;
         let program = std::env::current_exe()
             .map_err(|error| anyhow!("cannot find this program's own file: {error}"))?;
+        // A run on several hosts keeps nothing on this machine, so it needs no temporary directory.
+        let unused = hosts.is_some().then(PathBuf::new);
         let place = Place::new(
-            options.dir.take(),
+            unused.or(options.dir.take()),
             options.listen.take(),
             options.page_servers,
         )?;
@@ -105,7 +116,10 @@ impl Supervisor {
         let stop = events.clone();
         // After the end of the supervisor there is nothing to stop.
         signals::on_stop(move || drop(stop.send(Event::Stop)))?;
+        let timeout = options.settings.failure_timeout();
+        let remote = hosts.map(|hosts| Remote::connect(hosts, timeout));
         Ok(Self {
+            remote: remote.transpose()?,
             plan: Plan::new(std::mem::take(&mut options.kill)),
             chaos,
             kills: Kills::default(),
@@ -147,6 +161,9 @@ impl Supervisor {
         self.view.clear();
         let wall = self.clock.begun.elapsed();
         let memory = Memory::of(&self);
+        if let (Some(remote), Ok(None)) = (&mut self.remote, &driven) {
+            remote.is_owner = true;
+        }
         self.end();
         if !matches!(driven, Ok(Some(_))) {
             self.cut_short();
@@ -159,8 +176,9 @@ impl Supervisor {
                 Ok(Outcome::Finished(Box::new(summary)))
             }
             None => {
-                if self.place.is_kept {
-                    let heap = self.place.heap.display();
+                let local = self.place.is_kept.then_some(self.place.heap.as_path());
+                if let Some(heap) = self.remote.as_ref().map_or(local, Remote::dir) {
+                    let heap = heap.display();
                     self.view.line(format_args!(
                         "interrupted; the heap is in {heap}, and the same command goes on with it"
                     ));
@@ -183,12 +201,22 @@ impl Supervisor {
     /// The program's report, or `None` if the user wants no more of it.
     fn drive(&mut self, app: Box<dyn App>) -> anyhow::Result<Option<Report>> {
         let mut app = Some(app);
-        match self.options.page_servers {
-            1 => self.launch(Who::Server(0))?,
-            several => {
-                for number in 1..=several {
-                    self.launch(Who::Server(number))?;
-                }
+        if let Some(mut remote) = self.remote.take() {
+            let started = hosts::start(self, &mut remote);
+            self.remote = Some(remote);
+            let (address, credentials) = match started {
+                Err(error) if error.is::<Interrupted>() => return Ok(None),
+                started => started?,
+            };
+            self.credentials = credentials;
+            if let Some(app) = app.take() {
+                self.coordinate(app, address, REMOTE_PERIOD)?;
+            }
+        } else if self.options.page_servers == 1 {
+            self.launch(Who::Server(0))?;
+        } else {
+            for number in 1..=self.options.page_servers {
+                self.launch(Who::Server(number))?;
             }
         }
         loop {
@@ -222,6 +250,10 @@ impl Supervisor {
             {
                 self.launch_others(app)?;
             }
+            if let Some(remote) = &mut self.remote {
+                let news = remote.poll(Duration::ZERO)?;
+                self.host_news(news);
+            }
             self.restart_due()?;
             self.kill_due();
             self.watch();
@@ -234,12 +266,22 @@ impl Supervisor {
         for number in 1..=self.options.stations {
             self.launch(Who::Station(number))?;
         }
+        self.coordinate(app, self.join_address()?, LOCAL_PERIOD)
+    }
+
+    /// Starts the coordinator, and a probe that requests the status every `period`.
+    fn coordinate(
+        &mut self,
+        app: Box<dyn App>,
+        address: Address,
+        period: Duration,
+    ) -> anyhow::Result<()> {
         let mut options = plurix::Options::default();
         options.observer = true;
         options.credentials = self.credentials.clone();
         let coordinator = Coordinator {
             app,
-            address: self.join_address()?,
+            address: address.clone(),
             options,
             events: self.events.clone(),
         };
@@ -248,8 +290,12 @@ impl Supervisor {
         if let Some(chaos) = &self.chaos {
             self.view.line(format_args!("chaos of seed {}", chaos.seed));
         }
-        let (address, credentials) = (self.join_address()?, self.credentials.clone());
-        let probe = Probe::spawn(address, credentials, LOCAL_PERIOD, self.events.clone());
+        let probe = Probe::spawn(
+            address,
+            self.credentials.clone(),
+            period,
+            self.events.clone(),
+        );
         self.probe = Some(probe?);
         Ok(())
     }
@@ -270,7 +316,7 @@ impl Supervisor {
             return;
         }
         let done = self.progress.map_or(0, |progress| progress.done);
-        match self.stall.check(now, (done, self.commit)) {
+        match self.stall.check(now, done) {
             Some(report) if report.is_fault => self.view.warning(report.text),
             Some(report) => self.view.line(report.text),
             None => {}
@@ -282,6 +328,10 @@ impl Supervisor {
         match event {
             CoordinatorEvent::Joined(interrupt) => self.interrupt = Some(interrupt),
             CoordinatorEvent::SetUp(commit) => {
+                if let Some(remote) = &mut self.remote {
+                    // The heap holds this command's job, not another one.
+                    remote.is_owner = true;
+                }
                 if self.clock.set_up.is_none() {
                     self.clock.set_up = Some(now);
                     self.record.phase("work", now);
@@ -316,7 +366,7 @@ impl Supervisor {
         }
     }
 
-    fn check_timeout(&self) -> anyhow::Result<()> {
+    pub(super) fn check_timeout(&self) -> anyhow::Result<()> {
         if let Some(limit) = self.options.timeout
             && self.clock.begun.elapsed() >= limit
         {

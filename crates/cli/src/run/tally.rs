@@ -53,6 +53,8 @@ impl Spread {
 pub(super) struct Tally {
     pub(super) deaths: Vec<Death>,
     pub(super) checkpoints: Checkpoints,
+    /// The cluster's id, from the latest status or page server.
+    pub(super) cluster: String,
     /// Of earlier terms, as far as they were asked.
     conflicts_before: u64,
     term: u64,
@@ -63,6 +65,7 @@ pub(super) struct Tally {
 impl Tally {
     /// A leader counts from the beginning of its term.
     pub(super) fn status(&mut self, status: &Status) {
+        self.cluster.clone_from(&status.cluster);
         if status.term != self.term {
             self.conflicts_before += self.conflicts;
             self.term = status.term;

@@ -1,0 +1,242 @@
+//! The agent daemon: serves the attached launchers, and decides when to exit without one.
+
+use std::collections::BTreeMap;
+use std::io::{self, BufRead, BufReader};
+use std::net::Shutdown;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
+use std::sync::mpsc::{Receiver, Sender, SyncSender, channel};
+use std::time::Duration;
+
+use anyhow::Context;
+
+use super::members::Members;
+use super::{is_same_user, replicas};
+use crate::run::clock::ActiveClock;
+use crate::run::hosts::network::{Responder, reach};
+use crate::run::hosts::protocol::{Reply, Request, Survey, spawn_writer};
+use crate::run::hosts::spawn;
+use crate::signals;
+
+const TICK: Duration = Duration::from_millis(10);
+/// Failure timeout assumed until there is a job.
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Failure timeouts to wait for a launcher whose connection has closed.
+const SHORT_LINGER: u32 = 5;
+/// Failure timeouts to wait for a silent launcher, or for a cluster that has no leader.
+const LONG_LINGER: u32 = 30;
+/// Time for the last message to reach the launchers before the daemon exits.
+const FLUSH_DELAY: Duration = Duration::from_millis(200);
+
+enum Input {
+    Connected(UnixStream),
+    /// A request or heartbeat from the launcher with this number.
+    Received(u64, Option<Request>),
+    Closed(u64),
+    Terminate,
+}
+
+struct Launcher {
+    stream: UnixStream,
+    replies: SyncSender<Reply>,
+    heard_at: Duration,
+}
+
+struct Daemon {
+    inputs: Sender<Input>,
+    clock: ActiveClock,
+    launchers: BTreeMap<u64, Launcher>,
+    connections: u64,
+    /// When any launcher was last heard.
+    heard_at: Duration,
+    /// Reserves the page server's port between `Prepare` and `Start`.
+    responder: Option<Responder>,
+    members: Option<Members>,
+}
+
+/// Serves launchers on `listener` until the job is over. Must be called on the main thread.
+pub(super) fn run(listener: UnixListener) -> anyhow::Result<()> {
+    let (inputs, inbox) = channel();
+    let (terminate, accepted) = (inputs.clone(), inputs.clone());
+    signals::on_stop(move || drop(terminate.send(Input::Terminate)))?;
+    spawn("plurix-accept", move || {
+        for stream in listener.incoming() {
+            match stream {
+                Ok(stream) if is_same_user(&stream) => {
+                    drop(accepted.send(Input::Connected(stream)))
+                }
+                _ => std::thread::sleep(FLUSH_DELAY),
+            }
+        }
+    })?;
+    let mut daemon = Daemon {
+        inputs,
+        clock: ActiveClock::new(),
+        launchers: BTreeMap::new(),
+        connections: 0,
+        heard_at: Duration::ZERO,
+        responder: None,
+        members: None,
+    };
+    let result = daemon.serve(&inbox);
+    if let Err(error) = &result {
+        daemon.broadcast(&Reply::Failed(crate::with_causes(error)));
+        std::thread::sleep(FLUSH_DELAY);
+    }
+    // Connections close only when the process exits, which tells launchers that nothing is left.
+    daemon.stop_members();
+    result
+}
+
+impl Daemon {
+    fn serve(&mut self, inbox: &Receiver<Input>) -> anyhow::Result<()> {
+        loop {
+            let mut next = inbox.recv_timeout(TICK).ok();
+            while let Some(input) = next {
+                if !self.handle(input)? {
+                    return Ok(());
+                }
+                next = inbox.try_recv().ok();
+            }
+            let now = self.clock.now();
+            if let Some(members) = &mut self.members {
+                let mut replies = Vec::new();
+                let result = members.poll(now, &mut replies);
+                replies.iter().for_each(|reply| self.broadcast(reply));
+                result?;
+            }
+            if self.is_abandoned(now) {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns whether the daemon continues.
+    fn handle(&mut self, input: Input) -> anyhow::Result<bool> {
+        match input {
+            Input::Connected(stream) => self.attach(stream)?,
+            Input::Received(number, request) => {
+                self.heard_at = self.clock.now();
+                if let Some(launcher) = self.launchers.get_mut(&number) {
+                    launcher.heard_at = self.heard_at;
+                }
+                if let Some(request) = request {
+                    return self.execute(number, request);
+                }
+            }
+            Input::Closed(number) => {
+                if let Some(launcher) = self.launchers.remove(&number) {
+                    // The relay may already have exited.
+                    let _ = launcher.stream.shutdown(Shutdown::Both);
+                }
+            }
+            Input::Terminate => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    fn attach(&mut self, stream: UnixStream) -> io::Result<()> {
+        self.connections += 1;
+        self.heard_at = self.clock.now();
+        let (number, inputs) = (self.connections, self.inputs.clone());
+        let reader = BufReader::new(stream.try_clone()?);
+        spawn("plurix-requests", move || {
+            for line in reader.split(b'\n').map_while(Result::ok) {
+                let _ = inputs.send(Input::Received(number, serde_json::from_slice(&line).ok()));
+            }
+            let _ = inputs.send(Input::Closed(number));
+        })?;
+        let launcher = Launcher {
+            replies: spawn_writer(stream.try_clone()?)?,
+            stream,
+            heard_at: self.heard_at,
+        };
+        self.launchers.insert(number, launcher);
+        let job = self.members.as_ref().map(|it| &it.job);
+        let job = job.filter(|job| job.is_committed).cloned();
+        self.reply(number, Reply::Hello(job.map(Box::new)));
+        Ok(())
+    }
+
+    /// Carries out a request of the launcher `number`. Returns whether the daemon continues.
+    fn execute(&mut self, number: u64, request: Request) -> anyhow::Result<bool> {
+        match request {
+            Request::Prepare { dir } => {
+                self.stop_members();
+                let responder = Responder::start().context("cannot listen on a TCP port")?;
+                let replica = dir.map(|dir| replicas::newest(Path::new(&dir)));
+                let survey = Survey {
+                    endpoint: self.responder.insert(responder).endpoint.clone(),
+                    replica: replica.transpose()?.flatten(),
+                };
+                self.reply(number, Reply::Prepared(survey));
+            }
+            Request::Reach {
+                endpoints,
+                is_thorough,
+            } => self.reply(number, Reply::Reached(reach(&endpoints, is_thorough)?)),
+            Request::Start { job, host } => {
+                let is_committed = job.is_committed;
+                if self.members.as_ref().is_none_or(|it| it.job.id != job.id) {
+                    self.stop_members();
+                    self.responder = None;
+                    self.members = Some(Members::start(*job, host, self.clock.now())?);
+                }
+                if is_committed {
+                    self.reply(number, Reply::Committed);
+                    self.members.iter_mut().for_each(Members::commit);
+                }
+            }
+            Request::Stop => {
+                self.broadcast(&Reply::Stopping);
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    fn reply(&self, number: u64, reply: Reply) {
+        // A launcher that does not read loses messages rather than blocking the job.
+        let _ = self
+            .launchers
+            .get(&number)
+            .map(|it| it.replies.try_send(reply));
+    }
+
+    fn broadcast(&self, reply: &Reply) {
+        for number in self.launchers.keys() {
+            self.reply(*number, reply.clone());
+        }
+    }
+
+    fn stop_members(&mut self) {
+        self.members.take().into_iter().for_each(Members::stop);
+    }
+
+    /// Whether no launcher is attached and there is no reason to wait for one any longer.
+    fn is_abandoned(&mut self, now: Duration) -> bool {
+        let job = self.members.as_ref().map(|it| &it.job);
+        let timeout = job.map_or(FAILURE_TIMEOUT, |job| job.failure_timeout);
+        // Without a data directory no other launcher can attach, so the result would be lost.
+        let outlives_launcher = job.is_some_and(|job| job.is_committed && job.dir.is_some());
+        let (short, long) = (SHORT_LINGER * timeout, LONG_LINGER * timeout);
+        self.launchers.retain(|_, launcher| {
+            let is_alive = now - launcher.heard_at < long;
+            if !is_alive {
+                let _ = launcher.stream.shutdown(Shutdown::Both);
+            }
+            is_alive
+        });
+        let unattended = now - self.heard_at;
+        match &mut self.members {
+            None => self.launchers.is_empty() && (self.connections > 0 || unattended > short),
+            Some(members) if outlives_launcher => {
+                // Waiting lets the other agents see the end before the page servers are gone.
+                let is_over = members.idle_for(now, unattended > timeout) > 2 * timeout;
+                let is_cut_off = members.leaderless_for(now) > long;
+                unattended > short && (is_over || is_cut_off)
+            }
+            Some(_) => self.launchers.is_empty() && unattended > short,
+        }
+    }
+}

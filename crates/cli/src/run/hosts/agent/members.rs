@@ -1,0 +1,322 @@
+//! Supervises one host's part of a job: its page server, its stations, and the stations that it
+//! takes over from failed hosts. All decisions about stations follow the cluster's membership.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs::File;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::{Duration, Instant};
+
+use plurix::net::{Address, Credentials};
+use plurix::{Status, TemporaryDir};
+use rustix::process::Signal;
+
+use super::placement::place;
+use super::presence::Presence;
+use super::replicas;
+use crate::member_events::{MemberEvent, MemberLine};
+use crate::run::ending::{SERVER_GRACE, STATION_GRACE};
+use crate::run::event::{Event, ProcessEvent};
+use crate::run::hosts::keys::temporary_dir;
+use crate::run::hosts::protocol::{Job, Reply, Server, agent_number};
+use crate::run::plan::Who;
+use crate::run::probe::{Probe, leader_first};
+use crate::run::process::Process;
+use crate::run::slot::{self, Slot};
+
+/// Interval between status requests while all stations are connected.
+const STATUS_PERIOD: Duration = Duration::from_secs(1);
+/// Interval between checks of the processes, and between status requests while one is missing.
+const CHECK_PERIOD: Duration = Duration::from_millis(50);
+
+/// The processes of a job on this host. Durations named `_at` are on the daemon's clock.
+pub(super) struct Members {
+    pub(super) job: Job,
+    host: usize,
+    slots: BTreeMap<Who, Slot>,
+    events: Sender<Event>,
+    inbox: Receiver<Event>,
+    probe: Probe,
+    presence: Presence,
+    /// The page servers, with the last known leader first.
+    address: Address,
+    /// Number of stations in the last status, if none was missing.
+    settled: Option<usize>,
+    /// Set while the page server runs standalone to drop its replica's former peers.
+    is_seeding: bool,
+    status_at: Duration,
+    checked_at: Duration,
+    reported_at: Duration,
+    idle_at: Option<Duration>,
+    /// Holds the links to the executable and the keys, and the heap if the job has no directory.
+    runtime: TemporaryDir,
+    _key_files: Vec<File>,
+}
+
+impl Members {
+    pub(super) fn start(job: Job, host: usize, now: Duration) -> anyhow::Result<Self> {
+        let runtime = temporary_dir()?;
+        // The agent's executable may be an unlinked copy, or be replaced during a long job.
+        let executable = format!("/proc/{}/exe", std::process::id());
+        symlink(executable, runtime.path().join("plurix"))?;
+        let keys = runtime.path().join("keys");
+        let key_files = job.keys.expose(&keys)?;
+        let credentials = Credentials::from_dir(&keys)?;
+        let (events, inbox) = channel();
+        let address = job.address();
+        let mut members = Self {
+            probe: Probe::spawn(
+                address.clone(),
+                credentials.clone(),
+                STATUS_PERIOD,
+                events.clone(),
+            )?,
+            presence: Presence::spawn(address.clone(), credentials, agent_number(host))?,
+            job,
+            host,
+            slots: BTreeMap::new(),
+            events,
+            inbox,
+            address,
+            settled: None,
+            is_seeding: false,
+            status_at: now,
+            checked_at: now,
+            reported_at: now,
+            idle_at: None,
+            runtime,
+            _key_files: key_files,
+        };
+        if let Some(server) = members.server().cloned() {
+            let job = &members.job;
+            members.is_seeding = server.is_seed && !job.is_committed && job.servers.len() > 1;
+            members.launch(server.who)?;
+        }
+        Ok(members)
+    }
+
+    fn server(&self) -> Option<&Server> {
+        self.job.servers.iter().find(|it| it.host == self.host)
+    }
+
+    /// Records that the new cluster is complete, which makes older replicas obsolete.
+    pub(super) fn commit(&mut self) {
+        if !std::mem::replace(&mut self.job.is_committed, true)
+            && let Some(dir) = &self.job.dir
+        {
+            let current = self.job.servers.iter().map(|it| it.name.clone());
+            replicas::remove_obsolete(dir.into(), current.collect());
+        }
+    }
+
+    fn launch(&mut self, who: Who) -> anyhow::Result<()> {
+        let runtime = self.runtime.path();
+        let mut arguments: Vec<OsString> = Vec::new();
+        if let Who::Station(number) = who {
+            arguments.extend(["station".into(), format!("--station={number}").into()]);
+            arguments.push(format!("--join={}", self.address).into());
+            arguments.extend_from_slice(&self.job.station_arguments);
+        } else if let Some(server) = self.server() {
+            let dir: PathBuf = match &self.job.dir {
+                Some(dir) => Path::new(dir).join(&server.name),
+                None => self.runtime.heap(),
+            };
+            arguments.extend(["page-server".into(), "--dir".into(), dir.into()]);
+            if self.is_seeding {
+                let listen = format!("--listen=unix:@plurix-seed-{:x}", self.job.id);
+                arguments.extend(["--alone".into(), listen.into()]);
+            } else {
+                arguments.push(format!("--listen={}", server.address).into());
+                arguments.push(match self.job.address() {
+                    peers @ Address::Any(_) => format!("--peers={peers}").into(),
+                    _ => "--alone".into(),
+                });
+            }
+            // A standalone page server refuses the replicated durability levels.
+            let applies = |it: &&OsString| {
+                !self.is_seeding || !it.as_encoded_bytes().starts_with(b"--durability=")
+            };
+            arguments.extend(server.arguments.iter().filter(applies).cloned());
+        }
+        arguments.extend([
+            "--json".into(),
+            "--keys".into(),
+            runtime.join("keys").into(),
+        ]);
+        let slot = self.slots.entry(who).or_default();
+        slot.start(who, &runtime.join("plurix"), &arguments, &self.events)?;
+        Ok(())
+    }
+
+    /// Handles all pending events, and appends what launchers should see to `replies`.
+    ///
+    /// # Errors
+    /// If a process cannot be kept running on this host.
+    pub(super) fn poll(&mut self, now: Duration, replies: &mut Vec<Reply>) -> anyhow::Result<()> {
+        while let Ok(event) = self.inbox.try_recv() {
+            match event {
+                Event::Process { who, at, what, .. } => match what {
+                    ProcessEvent::Line(text) => self.line(who, at, text, replies),
+                    ProcessEvent::Ended => self.exited(who, at, replies)?,
+                },
+                Event::Probe { asked, status, .. } => {
+                    self.status_at = now;
+                    self.reconcile(asked, &status, replies)?;
+                }
+                _ => {}
+            }
+        }
+        if let Some(who) = self.server().map(|it| it.who)
+            && self.slots[&who].is_restart_due(Instant::now())
+        {
+            self.launch(who)?;
+        }
+        if now - self.checked_at >= CHECK_PERIOD {
+            self.checked_at = now;
+            let killed = slot::kill_stopped(&mut self.slots, now, self.job.failure_timeout);
+            replies.extend(killed.into_iter().map(Reply::Notice));
+            if self.settled != Some(self.presence.view().stations) {
+                self.probe.poke();
+            }
+        }
+        if now - self.reported_at >= STATUS_PERIOD {
+            self.reported_at = now;
+            replies.push(Reply::Memory {
+                station_bytes: slot::peak_bytes(&self.slots, false),
+                server_bytes: slot::peak_bytes(&self.slots, true),
+            });
+            replies.extend(self.presence.take_problem().map(Reply::Notice));
+        }
+        Ok(())
+    }
+
+    fn line(&mut self, who: Who, at: Instant, text: String, replies: &mut Vec<Reply>) {
+        let slot = self.slots.entry(who).or_default();
+        match serde_json::from_str(&text) {
+            Ok(MemberLine::Ready(_)) if who.is_server() && self.is_seeding => {
+                (self.is_seeding, slot.is_killed) = (false, true);
+                slot.process.iter().for_each(|it| it.signal(Signal::TERM));
+                return;
+            }
+            Ok(MemberLine::Ready(_)) => slot.ready_at = Some(at),
+            Ok(MemberLine::Event(MemberEvent::Notice { text, .. })) => slot.last_line = text,
+            Ok(MemberLine::Event(_)) => {}
+            Err(_) => slot.last_line.clone_from(&text),
+        }
+        replies.push(Reply::Line { who, text });
+    }
+
+    fn exited(&mut self, who: Who, at: Instant, replies: &mut Vec<Reply>) -> anyhow::Result<()> {
+        let slot = self.slots.entry(who).or_default();
+        if let Some(exited) = slot.exited(who, at)?
+            && !slot.is_killed
+        {
+            let cause = format!("{} on host {}", exited.cause, self.job.hosts[self.host]);
+            replies.push(Reply::Died { who, cause });
+        }
+        self.settled = None;
+        self.probe.poke();
+        Ok(())
+    }
+
+    /// Starts and kills stations according to a status that was requested at `asked`.
+    fn reconcile(
+        &mut self,
+        asked: Instant,
+        status: &Status,
+        replies: &mut Vec<Reply>,
+    ) -> anyhow::Result<()> {
+        self.address = leader_first(self.address.clone(), status);
+        let killed = slot::kill_dropped(&mut self.slots, asked, status);
+        replies.extend(killed.into_iter().map(Reply::Notice));
+        let members = status.stations.iter().map(|it| (it.station, it.connected));
+        let connected: BTreeMap<_, _> = members.collect();
+        // After a restart of the whole cluster, the other agents need time to rejoin.
+        let joined_at = self.presence.view().joined_at;
+        let may_take_over = self.job.is_committed
+            && joined_at.is_some_and(|at| asked > at + self.job.failure_timeout);
+        let is_alive = |host| !may_take_over || connected.contains_key(&agent_number(host));
+        let alive: Vec<_> = (0..self.job.hosts.len()).map(is_alive).collect();
+        let mut is_complete = true;
+        for (number, host) in (1..).zip(place(&self.job.homes, &alive)) {
+            let who = Who::Station(number);
+            let listed = connected.get(&number).copied();
+            is_complete &= listed == Some(true);
+            match self.slots.get(&who) {
+                Some(slot) if !slot.is_restart_due(asked) => {
+                    is_complete &= slot.process.is_some();
+                }
+                // Another host has taken the station over.
+                Some(_) if listed == Some(true) => drop(self.slots.remove(&who)),
+                Some(_) => self.launch(who)?,
+                None if host != self.host || listed == Some(true) => {}
+                // A disconnected station may return, unless it belongs to an earlier run.
+                None if listed.is_some() && self.job.is_committed => {}
+                None => {
+                    let home = self.job.homes[number as usize - 1];
+                    if home != self.host {
+                        let (home, here) = (&self.job.hosts[home], &self.job.hosts[self.host]);
+                        let cause = format!("host {home} failed; restarting on host {here}");
+                        replies.push(Reply::Died { who, cause });
+                    }
+                    self.launch(who)?;
+                }
+            }
+        }
+        let stations = status.stations.iter().filter(|it| !it.observer);
+        self.settled = is_complete.then(|| stations.count());
+        Ok(())
+    }
+
+    /// Time since a leader last answered.
+    pub(super) fn leaderless_for(&self, now: Duration) -> Duration {
+        now - self.status_at
+    }
+
+    /// Time for which the heap has held no unfinished work. Only measured while `is_wanted`.
+    pub(super) fn idle_for(&mut self, now: Duration, is_wanted: bool) -> Duration {
+        let is_idle = self.presence.is_idle(is_wanted);
+        self.idle_at = is_idle.then(|| self.idle_at.unwrap_or(now));
+        self.idle_at.map_or(Duration::ZERO, |since| now - since)
+    }
+
+    /// Stops the stations and then the page server, and removes the temporary files.
+    pub(super) fn stop(mut self) {
+        self.probe.end();
+        for (servers, grace) in [(false, STATION_GRACE), (true, SERVER_GRACE)] {
+            let slots = self
+                .slots
+                .iter_mut()
+                .filter(|it| it.0.is_server() == servers);
+            let processes = slots.filter_map(|(_, slot)| slot.process.take()).collect();
+            // A temporary heap needs no last checkpoint.
+            let grace = if self.job.dir.is_some() {
+                grace
+            } else {
+                Duration::ZERO
+            };
+            terminate(processes, grace);
+        }
+    }
+}
+
+/// Asks processes to exit, kills those that remain after `grace`, and reaps them all.
+fn terminate(mut processes: Vec<Process>, grace: Duration) {
+    for process in &processes {
+        // A stopped process handles SIGTERM only after SIGCONT.
+        process.signal(Signal::TERM);
+        process.signal(Signal::CONT);
+    }
+    let deadline = Instant::now() + grace;
+    while !processes.is_empty() && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(2));
+        processes.retain_mut(|process| !process.has_exited());
+    }
+    for process in processes {
+        process.signal(Signal::KILL);
+        // There is nothing left to do about a process that cannot be reaped.
+        let _ = process.wait();
+    }
+}

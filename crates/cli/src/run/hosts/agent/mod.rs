@@ -1,0 +1,150 @@
+//! `plurix agent`: the hidden command that `plurix run` starts on each host.
+//!
+//! The process that the remote shell starts is only a relay between its standard streams and the
+//! agent daemon, which it starts if necessary. They meet at an abstract Unix socket, which leaves
+//! no file behind, and each side checks that the other belongs to the same user.
+
+mod daemon;
+mod members;
+mod placement;
+mod presence;
+mod replicas;
+
+use std::io::{self, Read, Write};
+use std::net::Shutdown;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail, ensure};
+use clap::Args;
+use rustix::process::{Signal, geteuid, set_parent_process_death_signal, setsid};
+
+use super::link::{OWN_EXECUTABLE, executable_identity};
+use super::spawn;
+use crate::{Exit, output};
+
+/// Deadline for reaching a daemon. One that is shutting down has to finish first.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Time that the relay waits for its daemon to exit after the connection has closed.
+const REAP_TIMEOUT: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// Print the size and checksum of this executable.
+    #[arg(long)]
+    identify: bool,
+    /// Identifies the job and the host.
+    #[arg(long, required_unless_present = "identify")]
+    name: Option<String>,
+    /// Keep the daemon inside the Slurm job step, so that it ends with the allocation.
+    #[arg(long)]
+    in_step: bool,
+    /// Run the daemon. Standard input is its listening socket.
+    #[arg(long)]
+    daemon: bool,
+}
+
+pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
+    // Started through /proc, the process would be listed as "exe".
+    rustix::thread::set_name(c"plurix")?;
+    match &options.name {
+        None => output::line(executable_identity()?),
+        Some(_) if options.daemon => {
+            if options.in_step {
+                set_parent_process_death_signal(Some(Signal::TERM))?;
+            } else {
+                setsid()?;
+            }
+            daemon::run(io::stdin().as_fd().try_clone_to_owned()?.into())?;
+        }
+        Some(name) => relay(name, options.in_step)?,
+    }
+    Ok(Exit::Done)
+}
+
+fn relay(name: &str, in_step: bool) -> anyhow::Result<()> {
+    let mut daemon = None;
+    let mut stream = connect(name, in_step, &mut daemon)?;
+    let mut upstream = stream.try_clone()?;
+    spawn("plurix-relay", move || {
+        forward(&mut io::stdin(), &mut upstream);
+        // The daemon may already have exited.
+        let _ = upstream.shutdown(Shutdown::Write);
+    })?;
+    forward(&mut stream, &mut io::stdout());
+    let _ = stream.shutdown(Shutdown::Both);
+    let deadline = Instant::now() + REAP_TIMEOUT;
+    while let Some(daemon) = &mut daemon
+        && daemon.try_wait()?.is_none()
+    {
+        if in_step {
+            // Slurm ends the step, and with it the daemon, when this process exits.
+            daemon.wait()?;
+        } else if Instant::now() > deadline {
+            break;
+        }
+        std::thread::sleep(Duration::from_millis(2));
+    }
+    Ok(())
+}
+
+/// Copies bytes without delay until either side ends.
+fn forward(from: &mut impl Read, to: &mut impl Write) {
+    let mut buffer = [0; 8192];
+    while let Ok(length @ 1..) = from.read(&mut buffer) {
+        if to
+            .write_all(&buffer[..length])
+            .and_then(|()| to.flush())
+            .is_err()
+        {
+            return;
+        }
+    }
+}
+
+/// Connects to the daemon and forwards the first byte of its greeting. If this starts the daemon,
+/// its process is stored in `daemon`.
+fn connect(name: &str, in_step: bool, daemon: &mut Option<Child>) -> anyhow::Result<UnixStream> {
+    let socket = format!("plurix-agent-{}-{name}", geteuid().as_raw());
+    let address = SocketAddr::from_abstract_name(&socket)?;
+    let deadline = Instant::now() + CONNECT_TIMEOUT;
+    while Instant::now() < deadline {
+        if let Ok(listener) = UnixListener::bind_addr(&address) {
+            if let Some(daemon) = daemon {
+                bail!("the agent ended as soon as it started: {}", daemon.wait()?);
+            }
+            let mut command = Command::new(OWN_EXECUTABLE);
+            command
+                .arg0("plurix")
+                .args(["agent", "--daemon", "--name", name]);
+            command.args(in_step.then_some("--in-step"));
+            command.stdin(OwnedFd::from(listener));
+            command.stdout(Stdio::null()).stderr(Stdio::null());
+            *daemon = Some(command.spawn().context("cannot start the agent")?);
+        }
+        if let Ok(mut stream) = UnixStream::connect_addr(&address) {
+            ensure!(
+                is_same_user(&stream),
+                "another user owns the socket @{socket}"
+            );
+            stream.set_read_timeout(Some(CONNECT_TIMEOUT))?;
+            let mut first = [0];
+            if stream.read_exact(&mut first).is_ok() {
+                stream.set_read_timeout(None)?;
+                io::stdout().write_all(&[b'\n', first[0]])?;
+                return Ok(stream);
+            }
+        }
+        std::thread::sleep(RETRY_DELAY);
+    }
+    bail!("the agent at the socket @{socket} does not respond; kill its process")
+}
+
+fn is_same_user(stream: &UnixStream) -> bool {
+    rustix::net::sockopt::socket_peercred(stream).is_ok_and(|peer| peer.uid == geteuid())
+}

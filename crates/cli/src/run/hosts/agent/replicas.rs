@@ -1,0 +1,68 @@
+//! The page servers' directories within a job's data directory.
+//!
+//! Each is named `server-N-ID` after its page server and the launch that created it, so hosts may
+//! share the data directory or each have their own.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use plurix::checkpoints::{InspectError, inspect};
+use rustix::fs::{FlockOperation, flock};
+
+use crate::run::hosts::protocol::Replica;
+use crate::run::hosts::spawn;
+
+/// The replica in `dir` with the most recent checkpoint. The heap of a local run counts too.
+///
+/// # Errors
+/// If there are replicas but none is readable. Starting over would discard their progress.
+pub(super) fn newest(dir: &Path) -> anyhow::Result<Option<Replica>> {
+    let (mut replicas, mut failure) = (Vec::new(), None);
+    for name in names(dir).chain([".".to_owned()]) {
+        let path = dir.join(&name);
+        match inspect(&path) {
+            Ok(found) => {
+                let commits = found.checkpoints().iter().map(|it| it.status().commit);
+                let commit = commits.max().unwrap_or(0);
+                replicas.push(Replica { name, commit });
+            }
+            Err(InspectError::NoStore { .. }) => {}
+            Err(error) => failure = Some((path, error)),
+        }
+    }
+    match failure {
+        Some((path, error)) if replicas.is_empty() => {
+            Err(error).with_context(|| format!("cannot resume from {}", path.display()))
+        }
+        _ => Ok(replicas.into_iter().max_by_key(|it| it.commit)),
+    }
+}
+
+/// Removes, in the background, the replicas of earlier launches that no page server is using.
+pub(super) fn remove_obsolete(dir: PathBuf, current: Vec<String>) {
+    // What cannot be removed now is removed after the next launch.
+    let _ = spawn("plurix-remove", move || {
+        let is_ours = |name: &String| {
+            let id = name.splitn(3, '-').nth(2).unwrap_or_default();
+            id.len() == 8 && id.bytes().all(|digit| digit.is_ascii_hexdigit())
+        };
+        for name in names(&dir).filter(|it| is_ours(it) && !current.contains(it)) {
+            let path = dir.join(name);
+            // A page server holds a shared lock on its directory.
+            if let Ok(lock) = File::open(&path)
+                && flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok()
+            {
+                // Without this file a partly removed directory is not taken for a replica.
+                let _ = fs::remove_file(path.join("cluster"));
+                let _ = fs::remove_dir_all(&path);
+            }
+        }
+    });
+}
+
+fn names(dir: &Path) -> impl Iterator<Item = String> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+    names.filter(|name| name.starts_with("server-"))
+}

@@ -1,0 +1,84 @@
+//! The TLS keys of one job.
+//!
+//! All hosts share one certificate that names all their addresses. The authority's key is destroyed
+//! after signing it, and hosts hold the keys only in memory, so they are useless once the job ends.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::{self, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
+use std::path::Path;
+
+use anyhow::Context;
+use plurix::TemporaryDir;
+use plurix::net::Credentials;
+use plurix::net::keys::{Authority, Machine};
+use rustix::fs::{MemfdFlags, memfd_create};
+use serde::{Deserialize, Serialize};
+
+/// Validity of the certificate. It cannot be renewed, so it must outlast any job.
+const VALID_DAYS: u32 = 365;
+
+/// The files of a key directory, by name.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct JobKeys(BTreeMap<String, String>);
+
+impl JobKeys {
+    /// Creates keys for hosts with these IP addresses.
+    pub(super) fn generate(addresses: Vec<String>) -> anyhow::Result<Self> {
+        let temporary = temporary_dir()?;
+        let authority = Authority::init(&temporary.path().join("authority"), VALID_DAYS, false)?;
+        let machine = Machine {
+            name: "plurix run".to_owned(),
+            hosts: addresses,
+            days: VALID_DAYS,
+        };
+        let dir = temporary.path().join("keys");
+        authority.issue(&machine, &dir, false)?;
+        let mut files = BTreeMap::new();
+        for entry in fs::read_dir(&dir)? {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            files.insert(name, fs::read_to_string(entry.path())?);
+        }
+        Ok(Self(files))
+    }
+
+    /// Makes the keys readable in the new directory `dir` for as long as the returned files are
+    /// open. The directory only holds links to anonymous memory, so a crash leaves no key on disk.
+    pub(super) fn expose(&self, dir: &Path) -> io::Result<Vec<File>> {
+        DirBuilder::new().mode(0o700).create(dir)?;
+        let expose = |(name, text): (&String, &String)| {
+            let mut file = File::from(memfd_create("plurix-key", MemfdFlags::CLOEXEC)?);
+            file.set_permissions(Permissions::from_mode(0o600))?;
+            file.write_all(text.as_bytes())?;
+            let target = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
+            symlink(target, dir.join(name))?;
+            Ok(file)
+        };
+        self.0.iter().map(expose).collect()
+    }
+
+    pub(super) fn credentials(&self) -> anyhow::Result<Credentials> {
+        let temporary = temporary_dir()?;
+        let dir = temporary.path().join("keys");
+        let _files = self.expose(&dir)?;
+        Ok(Credentials::from_dir(&dir)?)
+    }
+}
+
+impl fmt::Debug for JobKeys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("JobKeys")
+    }
+}
+
+/// A private directory. Creating it also removes those that crashed processes have left behind.
+pub(super) fn temporary_dir() -> anyhow::Result<TemporaryDir> {
+    TemporaryDir::new().with_context(|| {
+        let parent = std::env::temp_dir();
+        format!("cannot create a directory in {} (TMPDIR)", parent.display())
+    })
+}

@@ -1,0 +1,228 @@
+//! The launcher's connection to one agent, through a remote shell.
+//!
+//! The remote command is just `sh`, which works whether or not the remote shell passes its
+//! arguments through another shell. Everything else travels on standard input:
+//!
+//! ```text
+//!   launcher ── bootstrap script ──► sh: is an identical plurix installed? ── yes ──► exec agent
+//!            ◄─ COPY and platform ──     no
+//!            ── the executable ────►     into an unlinked temporary file ───────────► exec agent
+//!            ◄─ Hello, replies ─────  ── requests ──►
+//! ```
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::CommandExt;
+use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::sync::mpsc::{Sender, channel};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process_group};
+
+use super::protocol::{Reply, Request, spawn_writer};
+use super::spawn;
+
+/// This process's executable, even if its file has been replaced or removed.
+pub(super) const OWN_EXECUTABLE: &str = "/proc/self/exe";
+/// Precedes the host's platform on the line that requests the executable.
+const COPY: &str = "plurix-copy-executable ";
+const DEFAULT_SSH: &str = "ssh -T -o BatchMode=yes -o ConnectTimeout=10";
+/// Each node gets a job step of its own, so that losing a node ends no other node's step.
+const SRUN_OPTIONS: &str = "--nodes=1 --ntasks=1 --ntasks-per-node=1 --overlap --whole --no-kill \
+                            --cpu-bind=none --mpi=none --job-name=plurix --quiet";
+/// Time allowed for a remote shell's last error message to arrive after its output has closed.
+const LAST_ERROR_WAIT: Duration = Duration::from_millis(500);
+
+/// How a command is started on a host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Shell {
+    /// With `ssh`, or with this command.
+    Ssh(Option<String>),
+    Slurm,
+}
+
+impl Shell {
+    fn command(&self, host: &str) -> Command {
+        let mut command;
+        match self {
+            Self::Ssh(ssh) => {
+                let script = format!("{} \"$@\"", ssh.as_deref().unwrap_or(DEFAULT_SSH));
+                command = Command::new("sh");
+                command.args(["-c", &script, "sh", host]);
+            }
+            Self::Slurm => {
+                command = Command::new("srun");
+                command.args(SRUN_OPTIONS.split_whitespace());
+                command.arg(format!("--nodelist={host}"));
+            }
+        }
+        command.arg("sh");
+        command
+    }
+}
+
+/// Size and checksum of this process's executable. Hosts with the same identity need no copy.
+pub(super) fn executable_identity() -> io::Result<String> {
+    let mut file = BufReader::with_capacity(1 << 20, File::open(OWN_EXECUTABLE)?);
+    let (mut checksum, mut bytes) = (crc32fast::Hasher::new(), 0);
+    while let chunk @ [_, ..] = file.fill_buf()? {
+        let length = chunk.len();
+        checksum.update(chunk);
+        file.consume(length);
+        bytes += length;
+    }
+    Ok(format!("{bytes}-{:08x}", checksum.finalize()))
+}
+
+/// The shell script that starts `plurix agent` with `arguments`, which must need no quoting.
+///
+/// It is a single compound command, so `sh` has read all of it before anything else is sent.
+pub(super) fn bootstrap_script(identity: &str, arguments: &str) -> io::Result<Vec<u8>> {
+    let bytes = std::fs::metadata(OWN_EXECUTABLE)?.len();
+    let mut script = b"{ for p in '".to_vec();
+    for byte in std::env::current_exe()?.as_os_str().as_bytes() {
+        match byte {
+            b'\'' => script.extend(b"'\\''"),
+            byte => script.push(*byte),
+        }
+    }
+    let rest = format!(
+        r#"' "$(command -v plurix)"; do
+  [ "$("$p" agent --identify 2>/dev/null </dev/null)" = {identity} ] && exec "$p" agent {arguments}
+done
+f=$(mktemp) && chmod 700 "$f" && exec 3>"$f" 4<"$f" && rm -f "$f" || exit
+echo "{COPY}$(uname -sm)"
+$(command -v timeout >/dev/null && echo timeout 300) head -c {bytes} >&3 || exit
+exec 3>&-
+[ "$(/proc/self/fd/4 agent --identify </dev/null)" = {identity} ] && exec /proc/self/fd/4 agent {arguments}
+echo "cannot run the copy of plurix in ${{TMPDIR:-/tmp}}" >&2
+exit 1; }}
+"#
+    );
+    script.extend(rest.as_bytes());
+    Ok(script)
+}
+
+/// What happens on a link.
+#[derive(Debug)]
+pub(super) enum LinkEvent {
+    /// A part of the executable has been sent.
+    Copying,
+    /// The agent is running, and accepts requests through this queue.
+    Opened(std::sync::mpsc::SyncSender<Request>),
+    Heartbeat,
+    Reply(Reply),
+    /// The remote shell has ended, for this reason. Always the last event.
+    Closed(String),
+}
+
+/// The local process of a remote shell.
+#[derive(Debug)]
+pub(super) struct Link(Child);
+
+impl Link {
+    /// Starts the agent on `host`. Events are sent to `events` together with `index`.
+    pub(super) fn open(
+        shell: &Shell,
+        host: &str,
+        script: Vec<u8>,
+        (index, events): (usize, Sender<(usize, LinkEvent)>),
+    ) -> io::Result<Self> {
+        let mut command = shell.command(host);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        // Ctrl-C must reach only the launcher, which needs the links to stop the job.
+        let mut child = command.stderr(Stdio::piped()).process_group(0).spawn()?;
+        let (Some(input), Some(output), Some(errors)) =
+            (child.stdin.take(), child.stdout.take(), child.stderr.take())
+        else {
+            unreachable!("all three are piped");
+        };
+        let (error_lines, last_errors) = channel();
+        spawn("plurix-link-errors", move || {
+            for line in BufReader::new(errors).split(b'\n').map_while(Result::ok) {
+                let _ = error_lines.send(String::from_utf8_lossy(&line).trim().to_owned());
+            }
+        })?;
+        spawn("plurix-link", move || {
+            // The launcher may already be exiting.
+            let emit = |event| drop(events.send((index, event)));
+            let result = converse(input, output, &script, &emit);
+            let lines = std::iter::from_fn(|| last_errors.recv_timeout(LAST_ERROR_WAIT).ok());
+            let lines: Vec<_> = lines.take(1000).filter(|it| !it.is_empty()).collect();
+            emit(LinkEvent::Closed(match result {
+                Err(error) if error.kind() != io::ErrorKind::BrokenPipe => error.to_string(),
+                _ if lines.is_empty() => "the remote shell has ended".to_owned(),
+                _ => lines[lines.len().saturating_sub(3)..].join("; "),
+            }));
+        })?;
+        Ok(Self(child))
+    }
+
+    /// Kills the remote shell's local processes, which leads to [`LinkEvent::Closed`].
+    pub(super) fn kill(&self) {
+        // The group is gone if its processes have already exited.
+        let _ = kill_process_group(Pid::from_child(&self.0), Signal::KILL);
+    }
+
+    pub(super) fn has_exited(&mut self) -> bool {
+        !matches!(self.0.try_wait(), Ok(None))
+    }
+
+    /// Kills and reaps the process.
+    pub(super) fn close(mut self) {
+        if !self.has_exited() {
+            self.kill();
+            let _ = self.0.wait();
+        }
+    }
+}
+
+/// Bootstraps the agent, and then forwards its replies until its output ends.
+fn converse(
+    mut input: ChildStdin,
+    output: ChildStdout,
+    script: &[u8],
+    emit: &impl Fn(LinkEvent),
+) -> io::Result<()> {
+    input.write_all(script)?;
+    let mut input = Some(input);
+    for line in BufReader::new(output).split(b'\n') {
+        let line = line?;
+        if let Ok(reply) = serde_json::from_slice(&line) {
+            if let Some(input) = input.take() {
+                emit(LinkEvent::Opened(spawn_writer(input)?));
+            }
+            emit(LinkEvent::Reply(reply));
+        } else if let Some(input) = &mut input {
+            // Other lines at this stage come from the host's login scripts.
+            if let Some((_, platform)) = String::from_utf8_lossy(&line).split_once(COPY) {
+                copy_executable(input, platform.trim(), emit)?;
+            }
+        } else {
+            emit(LinkEvent::Heartbeat);
+        }
+    }
+    Ok(())
+}
+
+fn copy_executable(
+    input: &mut ChildStdin,
+    platform: &str,
+    emit: &impl Fn(LinkEvent),
+) -> io::Result<()> {
+    let own = Command::new("uname").arg("-sm").output()?.stdout;
+    let own = String::from_utf8_lossy(own.trim_ascii());
+    if platform != own {
+        return Err(io::Error::other(format!(
+            "its platform is {platform}, but this plurix is for {own}; use hosts of one platform"
+        )));
+    }
+    let mut file = File::open(OWN_EXECUTABLE)?;
+    let mut chunk = vec![0; 1 << 18];
+    while let length @ 1.. = file.read(&mut chunk)? {
+        emit(LinkEvent::Copying);
+        input.write_all(&chunk[..length])?;
+    }
+    Ok(())
+}

@@ -1,0 +1,37 @@
+//! `plurix run` on several hosts, over SSH or in a Slurm allocation.
+//!
+//! ```text
+//!   launcher                      each host
+//!     coordinator ─── TLS ──────►   page server (on three hosts) ◄─┐
+//!     link ── ssh or srun ──► relay ── Unix socket ──► agent ──────┴─► stations
+//! ```
+//!
+//! The agent is detached from the remote shell, and the job does not need the launcher: agents
+//! restart their own processes, and replace the stations of a host that the cluster has declared
+//! failed. Each agent holds the complete [`Job`](protocol::Job), so a later launcher can attach
+//! through any of them.
+
+pub(crate) mod agent;
+mod keys;
+mod link;
+mod network;
+mod options;
+mod protocol;
+mod remote;
+mod startup;
+
+pub(crate) use options::{HostOptions, Hosts};
+pub(super) use remote::Remote;
+pub(super) use startup::{Interrupted, start};
+
+/// Starts a named thread that nothing joins.
+fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
+    let thread = std::thread::Builder::new().name(name.to_owned());
+    thread.spawn(run).map(drop)
+}
+
+/// A number that is unique with high probability. Not for secrets.
+fn random() -> u64 {
+    use std::hash::{BuildHasher, RandomState};
+    RandomState::new().hash_one(())
+}

@@ -1,0 +1,217 @@
+//! Finds addresses at which hosts reach each other.
+//!
+//! A host's name may be an SSH alias that does not resolve, and a host may have addresses that lead
+//! nowhere or, like a container bridge's, exist on every host. So each host lists its addresses and
+//! answers connections with a random token, and all hosts test which addresses return that token.
+
+use std::fs;
+use std::io::{self, Read, Write};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::ops::Range;
+use std::sync::mpsc::channel;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use rustix::net::{Shutdown, shutdown};
+use serde::{Deserialize, Serialize};
+
+use super::{random, spawn};
+
+/// Ports for page servers. They are below Linux's ephemeral range, so that an outgoing connection
+/// cannot take the port while a page server restarts.
+const PORTS: Range<u16> = 20_000..32_000;
+const BIND_ATTEMPTS_MAX: usize = 100;
+/// Deadline for testing an address. It allows for a retransmitted SYN.
+const REACH_TIMEOUT: Duration = Duration::from_millis(2500);
+/// Time that other addresses still get once each host has been reached at one.
+const REACH_GRACE: Duration = Duration::from_millis(100);
+
+/// Where a host may be reachable.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Endpoint {
+    /// In order of preference.
+    pub(super) addresses: Vec<IpAddr>,
+    pub(super) port: u16,
+    token: u64,
+}
+
+/// Holds a port, and answers connections to it with the endpoint's token until dropped.
+#[derive(Debug)]
+pub(super) struct Responder {
+    pub(super) endpoint: Endpoint,
+    listener: TcpListener,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Responder {
+    pub(super) fn start() -> io::Result<Self> {
+        let addresses = local_addresses();
+        let listener = bind(addresses.iter().any(IpAddr::is_ipv6))?;
+        let (port, token) = (listener.local_addr()?.port(), random());
+        let accepting = listener.try_clone()?;
+        let thread = std::thread::Builder::new().spawn(move || {
+            loop {
+                match accepting.accept() {
+                    Ok((mut stream, _)) => drop(stream.write_all(&token.to_le_bytes())),
+                    Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
+                    Err(_) => return,
+                }
+            }
+        })?;
+        Ok(Self {
+            endpoint: Endpoint {
+                addresses,
+                port,
+                token,
+            },
+            listener,
+            thread: Some(thread),
+        })
+    }
+}
+
+impl Drop for Responder {
+    fn drop(&mut self) {
+        // This fails the pending `accept`. The port is free once the thread has ended.
+        if shutdown(&self.listener, Shutdown::Read).is_ok() {
+            self.thread.take().map(JoinHandle::join);
+        }
+    }
+}
+
+fn bind(has_ipv6: bool) -> io::Result<TcpListener> {
+    let any: IpAddr = if has_ipv6 {
+        Ipv6Addr::UNSPECIFIED.into()
+    } else {
+        Ipv4Addr::UNSPECIFIED.into()
+    };
+    let attempt = || TcpListener::bind((any, PORTS.start + (random() % PORTS.len() as u64) as u16));
+    let bound = (1..BIND_ATTEMPTS_MAX).find_map(|_| attempt().ok());
+    bound.map_or_else(attempt, Ok)
+}
+
+/// This host's addresses: the one that SSH connected to first, loopback last.
+fn local_addresses() -> Vec<IpAddr> {
+    let read = |path| fs::read_to_string(path).unwrap_or_default();
+    let mut addresses = parse_fib_trie(&read("/proc/net/fib_trie"));
+    addresses.extend(parse_if_inet6(&read("/proc/net/if_inet6")));
+    addresses.push(Ipv4Addr::LOCALHOST.into());
+    let ssh = std::env::var("SSH_CONNECTION").unwrap_or_default();
+    let ssh: Option<IpAddr> = ssh.split(' ').nth(2).and_then(|it| it.parse().ok());
+    addresses.sort_by_key(|it| (it.is_loopback(), Some(*it) != ssh, *it));
+    addresses.dedup();
+    addresses
+}
+
+fn parse_fib_trie(text: &str) -> Vec<IpAddr> {
+    let (mut addresses, mut leaf) = (Vec::new(), None);
+    for line in text.lines().map(str::trim) {
+        if let Some(address) = line.strip_prefix("|-- ") {
+            leaf = address.parse::<IpAddr>().ok();
+        } else if line.starts_with("/32 host LOCAL") {
+            addresses.extend(leaf);
+        }
+    }
+    addresses
+}
+
+/// The addresses of global scope.
+fn parse_if_inet6(text: &str) -> impl Iterator<Item = IpAddr> {
+    text.lines().filter_map(|line| {
+        let mut fields = line.split_whitespace();
+        let address = u128::from_str_radix(fields.next()?, 16).ok()?;
+        (fields.nth(2)? == "00").then(|| Ipv6Addr::from(address).into())
+    })
+}
+
+/// The addresses at which this process reaches each endpoint. Unless `is_thorough`, it does not
+/// wait long for further addresses of endpoints that it has reached.
+pub(super) fn reach(endpoints: &[Endpoint], is_thorough: bool) -> io::Result<Vec<Vec<IpAddr>>> {
+    let (sender, results) = channel();
+    for (index, endpoint) in endpoints.iter().enumerate() {
+        for address in &endpoint.addresses {
+            let (sender, token) = (sender.clone(), endpoint.token);
+            let address = SocketAddr::new(*address, endpoint.port);
+            spawn("plurix-reach", move || {
+                if read_token(address).is_ok_and(|found| found == token) {
+                    // The caller may have stopped waiting.
+                    let _ = sender.send((index, address.ip()));
+                }
+            })?;
+        }
+    }
+    drop(sender);
+    let mut reached = vec![Vec::new(); endpoints.len()];
+    let mut deadline = Instant::now() + REACH_TIMEOUT;
+    while let Ok((index, address)) =
+        results.recv_timeout(deadline.saturating_duration_since(Instant::now()))
+    {
+        reached[index].push(address);
+        if !is_thorough && reached.iter().all(|addresses| !addresses.is_empty()) {
+            deadline = deadline.min(Instant::now() + REACH_GRACE);
+        }
+    }
+    Ok(reached)
+}
+
+fn read_token(address: SocketAddr) -> io::Result<u64> {
+    let mut stream = TcpStream::connect_timeout(&address, REACH_TIMEOUT)?;
+    stream.set_read_timeout(Some(REACH_TIMEOUT))?;
+    let mut token = [0; 8];
+    stream.read_exact(&mut token)?;
+    Ok(u64::from_le_bytes(token))
+}
+
+/// Chooses up to `count` endpoints, each with the address that most hosts reach. Only addresses
+/// that the launcher reaches qualify, and earlier endpoints and addresses win ties.
+/// `launcher` and each element of `hosts` are results of [`reach`].
+pub(super) fn choose(
+    endpoints: &[Endpoint],
+    launcher: &[Vec<IpAddr>],
+    hosts: &[&[Vec<IpAddr>]],
+    count: usize,
+) -> Vec<(usize, IpAddr)> {
+    let misses = |index: usize, address: &IpAddr| {
+        let hosts = hosts.iter();
+        hosts.filter(|it| !it[index].contains(address)).count()
+    };
+    let best = |(index, endpoint): (usize, &Endpoint)| {
+        let usable = endpoint.addresses.iter();
+        let usable = usable.filter(|address| launcher[index].contains(address));
+        Some((index, *usable.min_by_key(|it| misses(index, it))?))
+    };
+    let mut chosen: Vec<_> = endpoints.iter().enumerate().filter_map(best).collect();
+    chosen.sort_by_key(|(index, address)| misses(*index, address));
+    chosen.truncate(count);
+    chosen
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_right_host_counts_as_reached() {
+        let responder = Responder::start().unwrap();
+        let mut other = responder.endpoint.clone();
+        other.token ^= 1;
+        let reached = reach(&[responder.endpoint.clone(), other], true).unwrap();
+        assert!(reached[0].contains(&Ipv4Addr::LOCALHOST.into()));
+        assert!(reached[1].is_empty());
+    }
+
+    #[test]
+    fn addresses_that_all_hosts_reach_are_chosen() {
+        let ip = |last| IpAddr::from([10, 0, 0, last]);
+        let endpoint = |addresses: &[u8]| Endpoint {
+            addresses: addresses.iter().copied().map(ip).collect(),
+            port: 1,
+            token: 0,
+        };
+        let endpoints = [endpoint(&[1]), endpoint(&[99, 2]), endpoint(&[3])];
+        let near = [vec![ip(1)], vec![ip(99), ip(2)], vec![ip(3)]];
+        let far = [vec![], vec![ip(2)], vec![ip(3)]];
+        let chosen = choose(&endpoints, &near, &[&near, &far], 2);
+        assert_eq!(chosen, [(1, ip(2)), (2, ip(3))]);
+    }
+}

@@ -1,0 +1,199 @@
+//! Which hosts a run uses, and how they are reached.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+use clap::Args;
+
+use super::link::Shell;
+use crate::Usage;
+use crate::run::Options;
+
+/// Maximum number of stations, as for `--stations`.
+const STATIONS_MAX: usize = 1000;
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Several hosts")]
+pub(crate) struct HostOptions {
+    /// Run on these hosts, over SSH. A host that is listed twice gets two stations [default: the
+    /// nodes of the Slurm allocation, or else only this machine].
+    #[arg(long, global = true, value_name = "HOST,...", value_delimiter = ',')]
+    hosts: Vec<String>,
+    /// Read the hosts from this file: one `HOST` or `HOST slots=N` per line.
+    #[arg(long, global = true, value_name = "FILE", conflicts_with = "hosts")]
+    hostfile: Option<PathBuf>,
+    /// Remote shell, called as `COMMAND HOST ARGS...` [default: ssh in batch mode].
+    #[arg(long, global = true, value_name = "COMMAND")]
+    ssh: Option<String>,
+}
+
+/// The validated hosts of a run.
+#[derive(Debug)]
+pub(crate) struct Hosts {
+    /// Distinct host names, in the order given.
+    pub(super) names: Vec<String>,
+    /// Index into `names` for each station slot.
+    pub(super) slots: Vec<usize>,
+    pub(super) shell: Shell,
+    /// Absolute path of the data directory on every host.
+    pub(super) dir: Option<PathBuf>,
+}
+
+impl Hosts {
+    /// Returns `None` for a local run. Otherwise takes `--dir` out of `options`, and sets the
+    /// defaults that depend on the hosts.
+    pub(in crate::run) fn resolve(options: &mut Options) -> anyhow::Result<Option<Self>> {
+        let given = &options.hosts;
+        let ssh = Shell::Ssh(given.ssh.clone());
+        let (listed, shell) = if let Some(file) = &given.hostfile {
+            (read_hostfile(file)?, ssh)
+        } else if !given.hosts.is_empty() {
+            (given.hosts.clone(), ssh)
+        } else if given.ssh.is_some() {
+            return Err(Usage("--ssh needs --hosts or --hostfile".to_owned()).into());
+        } else if let Some(nodes) = slurm_nodes()? {
+            (nodes, Shell::Slurm)
+        } else {
+            return Ok(None);
+        };
+        refuse_local_options(options, &shell)?;
+        let (names, slots) = distinct(listed)?;
+        if !options.passed_on.has_stations {
+            options.stations = slots.len() as u32;
+        }
+        let (servers, count) = (options.page_servers, names.len());
+        if !options.passed_on.has_page_servers {
+            options.page_servers = default_page_servers(count);
+        } else if servers as usize > count {
+            let text = format!("--page-servers {servers} needs {servers} hosts, not {count}");
+            return Err(Usage(text).into());
+        }
+        let dir = options.dir.take().map(std::path::absolute).transpose();
+        let dir = dir.context("cannot resolve --dir")?;
+        Ok(Some(Self {
+            names,
+            slots,
+            shell,
+            // Equivalent spellings must lead to the same agents.
+            dir: dir.map(|dir| dir.components().collect()),
+        }))
+    }
+}
+
+/// Three page servers tolerate the loss of a host. Two would not.
+pub(super) fn default_page_servers(hosts: usize) -> u32 {
+    if hosts >= 3 { 3 } else { 1 }
+}
+
+fn refuse_local_options(options: &Options, shell: &Shell) -> Result<(), Usage> {
+    let local = [
+        ("--kill", !options.kill.is_empty()),
+        ("--chaos", options.chaos.time().is_some()),
+        ("--spread", options.spread),
+        ("--listen", options.listen.is_some()),
+        ("--restore", options.restore.point().is_some()),
+        ("--timeline", options.timeline.is_some()),
+        ("--snoop", options.settings.snoops()),
+    ];
+    let remedy = match shell {
+        Shell::Ssh(_) => "remove it",
+        Shell::Slurm => "remove it, or unset SLURM_JOB_ID to run on this machine only",
+    };
+    if let Some((name, _)) = local.iter().find(|(_, is_given)| *is_given) {
+        let text = format!("{name} is not supported on several hosts; {remedy}");
+        return Err(Usage(text));
+    }
+    match options.passed_on.protection.first() {
+        Some(option) => Err(Usage(format!(
+            "{} (or PLURIX_KEYS) is not supported on several hosts, where each run creates its \
+             own keys; {remedy}",
+            option.display()
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// The distinct names in `listed`, and the index of each entry among them.
+fn distinct(listed: Vec<String>) -> Result<(Vec<String>, Vec<usize>), Usage> {
+    if !(1..=STATIONS_MAX).contains(&listed.len()) {
+        let count = listed.len();
+        let text = format!("{count} hosts are listed; expected 1 to {STATIONS_MAX}");
+        return Err(Usage(text));
+    }
+    let (mut names, mut slots) = (Vec::new(), Vec::new());
+    for name in listed {
+        // A leading hyphen would make the name an option of the remote shell.
+        if name.is_empty() || name.starts_with('-') || name.contains(char::is_whitespace) {
+            let text = format!("invalid host '{name}': expected a name like node1 or user@node1");
+            return Err(Usage(text));
+        }
+        let known = names.iter().position(|other| *other == name);
+        slots.push(known.unwrap_or(names.len()));
+        if known.is_none() {
+            names.push(name);
+        }
+    }
+    Ok((names, slots))
+}
+
+fn read_hostfile(file: &Path) -> Result<Vec<String>, Usage> {
+    let text = std::fs::read_to_string(file).map_err(|error| error.to_string());
+    let hosts = text.and_then(|text| parse_hostfile(&text));
+    hosts.map_err(|why| Usage(format!("--hostfile {}: {why}", file.display())))
+}
+
+fn parse_hostfile(text: &str) -> Result<Vec<String>, String> {
+    let mut hosts = Vec::new();
+    for (number, line) in (1..).zip(text.lines()) {
+        let entry = line.split('#').next().unwrap_or_default();
+        let invalid = || format!("line {number} is '{line}'; expected HOST or HOST slots=N");
+        let (host, slots) = match entry.split_whitespace().collect::<Vec<_>>()[..] {
+            [] => continue,
+            [host] => (host, Some(1)),
+            [host, slots] => (
+                host,
+                slots.strip_prefix("slots=").and_then(|it| it.parse().ok()),
+            ),
+            _ => return Err(invalid()),
+        };
+        let slots = slots.filter(|slots| (1..=STATIONS_MAX).contains(slots));
+        hosts.extend(vec![host.to_owned(); slots.ok_or_else(invalid)?]);
+    }
+    Ok(hosts)
+}
+
+/// The nodes of the Slurm allocation that this process runs in, if any.
+fn slurm_nodes() -> anyhow::Result<Option<Vec<String>>> {
+    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let (Some(_), Some(list)) = (variable("SLURM_JOB_ID"), variable("SLURM_JOB_NODELIST")) else {
+        return Ok(None);
+    };
+    let failed = format!("cannot expand the Slurm node list {list} with scontrol");
+    let mut scontrol = Command::new("scontrol");
+    let output = scontrol.args(["show", "hostnames", &list]).output();
+    let output = output.with_context(|| failed.clone())?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{failed}: {}", errors.trim());
+    let nodes = String::from_utf8_lossy(&output.stdout);
+    Ok(Some(nodes.split_whitespace().map(str::to_owned).collect()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hostfile_has_comments_and_slots() {
+        let listed = parse_hostfile("# rack 1\na slots=2\n\nme@b # slow\na\n").unwrap();
+        let (names, slots) = distinct(listed).unwrap();
+        assert_eq!(names, ["a", "me@b"]);
+        assert_eq!(slots, [0, 0, 1, 0]);
+        for text in ["a b", "a slots=0", "a slots=x", "a slots=1 b"] {
+            assert!(parse_hostfile(text).is_err(), "{text}");
+        }
+        for listed in [vec![], vec![""], vec!["-oProxyCommand=x"]] {
+            assert!(distinct(listed.into_iter().map(str::to_owned).collect()).is_err());
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! Messages between a launcher and an agent: one line of JSON each. An empty line is a heartbeat.
+
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
+use std::time::Duration;
+
+use plurix::net::Address;
+use serde::{Deserialize, Serialize};
+
+use super::keys::JobKeys;
+use super::network::Endpoint;
+use crate::run::plan::Who;
+
+const HEARTBEAT_PERIOD: Duration = Duration::from_millis(250);
+/// Maximum number of messages queued for a peer that does not read. Further ones are dropped.
+const QUEUE_MAX: usize = 4096;
+/// Station number under which the agent of the first host joins the cluster as an observer.
+const FIRST_AGENT: u32 = 1_000_000;
+
+/// From a launcher to an agent.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) enum Request {
+    /// Stop the current job, reserve a port, and list the replicas in the data directory.
+    Prepare { dir: Option<OsString> },
+    /// Test which addresses of these hosts can be reached.
+    Reach {
+        endpoints: Vec<Endpoint>,
+        is_thorough: bool,
+    },
+    /// Run the job as host number `host`. For the job that already runs, this only updates
+    /// [`Job::is_committed`].
+    Start { job: Box<Job>, host: usize },
+    /// Stop all processes, remove all temporary files, and exit.
+    Stop,
+}
+
+/// From an agent to every attached launcher.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) enum Reply {
+    /// The first message on a connection, with the committed job that the agent runs.
+    Hello(Option<Box<Job>>),
+    Prepared(Survey),
+    /// The reachable addresses of each endpoint.
+    Reached(Vec<Vec<IpAddr>>),
+    /// The agent runs the job, and knows that it is committed.
+    Committed,
+    /// A line of a member's output.
+    Line {
+        who: Who,
+        text: String,
+    },
+    Died {
+        who: Who,
+        cause: String,
+    },
+    Notice(String),
+    /// Peak resident memory of the host's largest station and of its page server.
+    Memory {
+        station_bytes: u64,
+        server_bytes: u64,
+    },
+    /// The host cannot run its part of the job, and the agent exits.
+    Failed(String),
+    /// A launcher has requested [`Request::Stop`].
+    Stopping,
+}
+
+/// What a host offers to a new job.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Survey {
+    pub(super) endpoint: Endpoint,
+    /// The most recent replica in the data directory.
+    pub(super) replica: Option<Replica>,
+}
+
+/// A page server's directory from an earlier run.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Replica {
+    /// Name within the data directory.
+    pub(super) name: String,
+    /// Newest commit in its newest checkpoint, or 0.
+    pub(super) commit: u64,
+}
+
+/// Everything that is needed to run a job on any of its hosts, or to attach to it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Job {
+    pub(super) id: u64,
+    /// Set once all page servers vote and all members have joined. Only then does the cluster
+    /// tolerate the loss of a host, so an uncommitted job is never attached to.
+    pub(super) is_committed: bool,
+    pub(super) hosts: Vec<String>,
+    pub(super) servers: Vec<Server>,
+    /// The host on which each station runs while that host is alive.
+    pub(super) homes: Vec<usize>,
+    pub(super) dir: Option<OsString>,
+    pub(super) station_arguments: Vec<OsString>,
+    pub(super) failure_timeout: Duration,
+    pub(super) keys: JobKeys,
+}
+
+/// A page server of a job.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Server {
+    pub(super) who: Who,
+    pub(super) host: usize,
+    pub(super) address: SocketAddr,
+    /// Name of its directory within the data directory.
+    pub(super) name: String,
+    /// Set if the directory holds the replica from which the job resumes.
+    pub(super) is_seed: bool,
+    pub(super) arguments: Vec<OsString>,
+}
+
+impl Job {
+    /// The addresses of all page servers.
+    pub(super) fn address(&self) -> Address {
+        match self.servers.as_slice() {
+            [only] => only.address.into(),
+            all => Address::Any(all.iter().map(|it| it.address.into()).collect()),
+        }
+    }
+
+    /// Whether a majority of the page servers is on hosts for which `counts` holds.
+    pub(super) fn has_quorum(&self, counts: impl Fn(&str) -> bool) -> bool {
+        let servers = self.servers.iter();
+        let counted = servers.filter(|it| counts(&self.hosts[it.host])).count();
+        2 * counted > self.servers.len()
+    }
+}
+
+/// The station number of the agent on this host. The cluster's failure detector thereby judges
+/// hosts as well as stations.
+pub(super) fn agent_number(host: usize) -> u32 {
+    FIRST_AGENT + host as u32
+}
+
+/// Starts a thread that writes messages and heartbeats until the sender is dropped or `output`
+/// fails. A peer that does not read therefore never blocks the caller.
+pub(super) fn spawn_writer<M: Serialize + Send + 'static>(
+    mut output: impl Write + Send + 'static,
+) -> io::Result<SyncSender<M>> {
+    let (sender, queue) = sync_channel(QUEUE_MAX);
+    super::spawn("plurix-writer", move || {
+        loop {
+            let mut line = match queue.recv_timeout(HEARTBEAT_PERIOD) {
+                Ok(message) => serde_json::to_vec(&message).expect("all map keys are strings"),
+                Err(RecvTimeoutError::Timeout) => Vec::new(),
+                Err(RecvTimeoutError::Disconnected) => return,
+            };
+            line.push(b'\n');
+            if output.write_all(&line).is_err() {
+                return;
+            }
+        }
+    })?;
+    Ok(sender)
+}

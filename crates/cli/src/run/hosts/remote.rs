@@ -1,0 +1,386 @@
+//! The launcher's view of its hosts: which are reachable, reconnecting to lost ones, and stopping
+//! them all. The job's recovery never depends on this view.
+//!
+//! ```text
+//!   Connecting ── Hello ──► Up ◄── any message ── Silent
+//!       ▲   │ closed        │ └──── no heartbeat ───► │
+//!       │   ▼               │ closed                  │ closed
+//!       └─ Closed ◄─────────┴─────────────────────────┘       any state ──► Excluded
+//! ```
+
+use std::os::unix::ffi::OsStrExt;
+use std::sync::mpsc::{Receiver, Sender, SyncSender, channel};
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+
+use super::link::{Link, LinkEvent, Shell, bootstrap_script, executable_identity};
+use super::protocol::{Job, Reply, Request};
+use super::{Hosts, random};
+use crate::run::clock::ActiveClock;
+use crate::units::show_duration;
+
+/// Lower bound for the time without a heartbeat after which a host is reported as lost.
+const SILENCE_MIN: Duration = Duration::from_secs(2);
+/// A remote shell that is silent for this long is killed.
+const LINK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Delay before the first reconnection attempt. It doubles up to [`LINK_TIMEOUT`].
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
+/// Maximum number of consecutive reconnection attempts, which allows for a reboot.
+const RECONNECTS_MAX: u32 = 25;
+/// Deadline for agents to stop. A page server may have to write a last checkpoint.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time for remote shells to exit after their agents have.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_PERIOD: Duration = Duration::from_millis(10);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    Connecting,
+    Up,
+    Silent,
+    Closed,
+    /// Not used for the rest of this run.
+    Excluded,
+}
+
+/// One host. Times are on the [`Remote`]'s clock.
+#[derive(Debug)]
+pub(super) struct Host {
+    pub(super) name: String,
+    pub(super) state: State,
+    /// Why the host is not up.
+    pub(super) problem: String,
+    /// The committed job that the agent ran when the launcher connected.
+    pub(super) found: Option<Box<Job>>,
+    /// The answer to the latest request.
+    pub(super) answer: Option<Reply>,
+    pub(super) heard_at: Duration,
+    script: Vec<u8>,
+    link: Option<Link>,
+    /// Set until the link has delivered its last event.
+    is_linked: bool,
+    requests: Option<SyncSender<Request>>,
+    reconnects: u32,
+}
+
+impl Host {
+    pub(super) fn send(&self, request: Request) {
+        // A link that has closed or does not drain is detected by its missing heartbeats.
+        let _ = self.requests.as_ref().map(|it| it.try_send(request));
+    }
+
+    /// Stops using this host, and stops its agent if that is reachable.
+    pub(super) fn exclude(&mut self, problem: String) {
+        self.send(Request::Stop);
+        (self.state, self.problem) = (State::Excluded, problem);
+    }
+}
+
+/// Something that the supervisor shows or counts.
+#[derive(Debug)]
+pub(in crate::run) enum News {
+    Line(crate::run::plan::Who, String),
+    Died(crate::run::plan::Who, String),
+    Notice(String),
+    Warning(String),
+}
+
+/// All hosts of a run.
+#[derive(Debug)]
+pub(in crate::run) struct Remote {
+    pub(super) config: Hosts,
+    pub(super) hosts: Vec<Host>,
+    /// The committed job, once it has been started or attached to.
+    pub(super) job: Option<Job>,
+    /// Whether this launcher may stop the job. One that merely failed to attach must not.
+    pub(in crate::run) is_owner: bool,
+    /// Peak resident memory of any station and of any page server, in bytes.
+    pub(in crate::run) peak_bytes: (u64, u64),
+    pub(super) clock: ActiveClock,
+    silence_max: Duration,
+    events: Sender<(usize, LinkEvent)>,
+    inbox: Receiver<(usize, LinkEvent)>,
+}
+
+impl Remote {
+    /// Starts to connect to all hosts in parallel.
+    pub(in crate::run) fn connect(
+        config: Hosts,
+        failure_timeout: Duration,
+    ) -> anyhow::Result<Self> {
+        let identity = executable_identity().context("cannot read the plurix executable")?;
+        // Agents are found again by data directory and host.
+        let run = config.dir.as_ref().map_or_else(random, |dir| {
+            crc32fast::hash(dir.as_os_str().as_bytes()).into()
+        });
+        let in_step = if config.shell == Shell::Slurm {
+            " --in-step"
+        } else {
+            ""
+        };
+        let host = |name: &String| {
+            let host = crc32fast::hash(name.as_bytes());
+            let arguments = format!("--name={run:x}-{host:x}{in_step}");
+            Ok(Host {
+                name: name.clone(),
+                state: State::Closed,
+                problem: "the remote shell does not respond".to_owned(),
+                found: None,
+                answer: None,
+                heard_at: Duration::ZERO,
+                script: bootstrap_script(&identity, &arguments)?,
+                link: None,
+                is_linked: false,
+                requests: None,
+                reconnects: 0,
+            })
+        };
+        let hosts = config.names.iter().map(host);
+        let (events, inbox) = channel();
+        let mut remote = Self {
+            hosts: hosts.collect::<anyhow::Result<_>>()?,
+            config,
+            job: None,
+            is_owner: false,
+            peak_bytes: (0, 0),
+            clock: ActiveClock::new(),
+            silence_max: SILENCE_MIN.max(2 * failure_timeout),
+            events,
+            inbox,
+        };
+        (0..remote.hosts.len()).for_each(|index| remote.open(index));
+        Ok(remote)
+    }
+
+    /// The data directory on the hosts.
+    pub(in crate::run) fn dir(&self) -> Option<&std::path::Path> {
+        self.config.dir.as_deref()
+    }
+
+    fn open(&mut self, index: usize) {
+        let host = &mut self.hosts[index];
+        host.link.take().into_iter().for_each(Link::close);
+        host.heard_at = self.clock.now();
+        let events = (index, self.events.clone());
+        match Link::open(&self.config.shell, &host.name, host.script.clone(), events) {
+            Ok(link) => {
+                (host.link, host.is_linked) = (Some(link), true);
+                host.state = State::Connecting;
+            }
+            Err(error) => host.problem = format!("cannot start the remote shell: {error}"),
+        }
+    }
+
+    /// Handles the events that have arrived, after waiting up to `wait` for the first.
+    ///
+    /// # Errors
+    /// If the job cannot continue: it was stopped, or too many hosts have reported a failure.
+    pub(in crate::run) fn poll(&mut self, wait: Duration) -> anyhow::Result<Vec<News>> {
+        let mut news = Vec::new();
+        let mut next = self.inbox.recv_timeout(wait).ok();
+        while let Some((index, event)) = next {
+            self.handle(index, event, &mut news)?;
+            next = self.inbox.try_recv().ok();
+        }
+        (0..self.hosts.len()).for_each(|index| self.check(index, &mut news));
+        Ok(news)
+    }
+
+    fn handle(
+        &mut self,
+        index: usize,
+        event: LinkEvent,
+        news: &mut Vec<News>,
+    ) -> anyhow::Result<()> {
+        let host = &mut self.hosts[index];
+        host.heard_at = self.clock.now();
+        match event {
+            LinkEvent::Closed(problem) => {
+                (host.requests, host.is_linked) = (None, false);
+                self.lose(index, State::Closed, problem, news);
+                return Ok(());
+            }
+            LinkEvent::Opened(requests) => host.requests = Some(requests),
+            LinkEvent::Reply(Reply::Hello(_)) if host.state == State::Excluded => {
+                host.send(Request::Stop);
+            }
+            _ if host.state == State::Excluded => {}
+            LinkEvent::Copying | LinkEvent::Heartbeat => {}
+            LinkEvent::Reply(reply) => self.handle_reply(index, reply, news)?,
+        }
+        let host = &mut self.hosts[index];
+        if host.state == State::Silent {
+            host.state = State::Up;
+            news.push(News::Notice(format!("host {} responds again", host.name)));
+        }
+        Ok(())
+    }
+
+    fn handle_reply(
+        &mut self,
+        index: usize,
+        reply: Reply,
+        news: &mut Vec<News>,
+    ) -> anyhow::Result<()> {
+        let host = &mut self.hosts[index];
+        let name = host.name.clone();
+        match reply {
+            Reply::Hello(found) => {
+                (host.state, host.found) = (State::Up, found);
+                if host.reconnects > 0 {
+                    news.push(News::Notice(format!("reconnected to host {name}")));
+                }
+                self.send_job(index);
+            }
+            Reply::Line { who, text } => news.push(News::Line(who, text)),
+            Reply::Died { who, cause } => news.push(News::Died(who, cause)),
+            Reply::Notice(text) => news.push(News::Notice(format!("host {name}: {text}"))),
+            Reply::Memory {
+                station_bytes,
+                server_bytes,
+            } => {
+                let (station, server) = self.peak_bytes;
+                self.peak_bytes = (station.max(station_bytes), server.max(server_bytes));
+                // Only an agent that runs the job reports this, so the reconnection has succeeded.
+                host.reconnects = 0;
+            }
+            Reply::Failed(problem) => {
+                self.lose(index, State::Excluded, problem.clone(), news);
+                let is_usable = |name: &str| {
+                    let host = self.hosts.iter().find(|it| it.name == name);
+                    host.is_some_and(|it| it.state != State::Excluded)
+                };
+                if self
+                    .job
+                    .as_ref()
+                    .is_some_and(|it| !it.has_quorum(is_usable))
+                {
+                    bail!("too few page servers are left after host {name} failed: {problem}");
+                }
+            }
+            Reply::Stopping => bail!("another plurix run with the same --dir has stopped the job"),
+            answer @ (Reply::Prepared(_) | Reply::Reached(_) | Reply::Committed) => {
+                host.answer = Some(answer);
+            }
+        }
+        Ok(())
+    }
+
+    /// Has a host run its part of the committed job, if there is one.
+    pub(super) fn send_job(&mut self, index: usize) {
+        let (Some(job), host) = (&self.job, &mut self.hosts[index]) else {
+            return;
+        };
+        match job.hosts.iter().position(|name| *name == host.name) {
+            Some(position) => host.send(Request::Start {
+                job: Box::new(job.clone()),
+                host: position,
+            }),
+            None => host.exclude("it is not part of the running job".to_owned()),
+        }
+    }
+
+    fn lose(&mut self, index: usize, state: State, problem: String, news: &mut Vec<News>) {
+        let host = &mut self.hosts[index];
+        if host.state == State::Excluded {
+            return;
+        }
+        // Problems during start-up are reported when the host is excluded.
+        if self.job.is_some() && (host.state == State::Up || state == State::Excluded) {
+            news.push(News::Warning(format!("lost host {}: {problem}", host.name)));
+        }
+        (host.state, host.problem) = (state, problem);
+    }
+
+    /// Applies the timeouts of one host.
+    fn check(&mut self, index: usize, news: &mut Vec<News>) {
+        let host = &mut self.hosts[index];
+        let silent = self.clock.now() - host.heard_at;
+        let delay = LINK_TIMEOUT.min(RECONNECT_DELAY * (1 << host.reconnects.min(16)));
+        match host.state {
+            State::Up if silent > self.silence_max => {
+                let problem = format!("no response for {}", show_duration(self.silence_max));
+                self.lose(index, State::Silent, problem, news);
+            }
+            // Killing srun would cancel the step. Slurm ends the step itself if the node is down.
+            State::Connecting | State::Silent
+                if silent > LINK_TIMEOUT.max(self.silence_max)
+                    && self.config.shell != Shell::Slurm =>
+            {
+                host.link.iter().for_each(Link::kill);
+            }
+            State::Closed if self.job.is_some() && host.reconnects >= RECONNECTS_MAX => {
+                let (name, problem) = (&host.name, &host.problem);
+                news.push(News::Warning(format!(
+                    "giving up on host {name} after {RECONNECTS_MAX} attempts: {problem}"
+                )));
+                host.state = State::Excluded;
+            }
+            State::Closed if self.job.is_some() && silent >= delay => {
+                host.reconnects += 1;
+                self.open(index);
+            }
+            _ => {}
+        }
+    }
+
+    /// Ends the run on all hosts, or only detaches if this launcher is not the owner. Stops
+    /// waiting when `is_impatient` returns `true`. Returns the hosts that did not confirm.
+    pub(in crate::run) fn end(&mut self, mut is_impatient: impl FnMut() -> bool) -> Vec<String> {
+        let is_up = |host: &Host| host.state == State::Up;
+        // A launcher that is cut off must not queue a request that later stops a healthy job.
+        let is_cut_off = 2 * self.hosts.iter().filter(|it| is_up(it)).count() <= self.hosts.len();
+        let mut unconfirmed = Vec::new();
+        for host in &mut self.hosts {
+            if self.is_owner && (is_up(host) || !is_cut_off) {
+                host.send(Request::Stop);
+            } else if host.state != State::Excluded {
+                host.requests = None;
+            }
+            let runs_job = self
+                .job
+                .as_ref()
+                .is_some_and(|it| it.hosts.contains(&host.name));
+            if runs_job && !is_up(host) && host.state != State::Excluded {
+                unconfirmed.push(host.name.clone());
+            }
+        }
+        if !self.is_owner && self.config.shell == Shell::Slurm {
+            // The job's steps live only as long as their srun processes.
+            return Vec::new();
+        }
+        let begun = self.clock.now();
+        while self.clock.now() - begun < STOP_TIMEOUT && !is_impatient() {
+            let now = self.clock.now();
+            let is_stopping = |host: &Host| {
+                let is_reachable = host.requests.is_some() || is_up(host);
+                host.is_linked && is_reachable && now - host.heard_at < self.silence_max
+            };
+            if !self.hosts.iter().any(is_stopping) {
+                break;
+            }
+            if let Ok((index, event)) = self.inbox.recv_timeout(POLL_PERIOD) {
+                let host = &mut self.hosts[index];
+                host.heard_at = now;
+                host.is_linked &= !matches!(event, LinkEvent::Closed(_));
+            }
+        }
+        let begun = self.clock.now();
+        for host in &mut self.hosts {
+            if host.is_linked && is_up(host) {
+                unconfirmed.push(host.name.clone());
+            }
+            host.requests = None;
+            let Some(mut link) = host.link.take() else {
+                continue;
+            };
+            while !host.is_linked && !link.has_exited() && self.clock.now() - begun < EXIT_TIMEOUT {
+                std::thread::sleep(POLL_PERIOD);
+            }
+            link.close();
+        }
+        unconfirmed.retain(|_| self.is_owner);
+        unconfirmed
+    }
+}

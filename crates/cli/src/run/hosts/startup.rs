@@ -1,0 +1,500 @@
+//! Brings up a job's cluster on the hosts, or attaches to the one that already runs there.
+//!
+//! ```text
+//!   connect ──► a committed job may have a quorum ──────────────────────────────► attach
+//!      └─► prepare ──► choose addresses ──► start ──► all have joined ──► commit
+//!             ▲                               │ a host is lost: exclude it
+//!             └───────────────────────────────┘
+//! ```
+//!
+//! A new cluster needs all its page servers, so losing a host before the commit starts over
+//! without that host. To resume from a data directory, the most recent replica seeds a new
+//! cluster. The hosts and their addresses may therefore differ from those of the earlier run.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::mpsc::channel;
+use std::time::{Duration, Instant};
+
+use anyhow::{bail, ensure};
+use plurix::Status;
+use plurix::net::{Address, Credentials};
+
+use super::keys::JobKeys;
+use super::network::{Endpoint, choose, reach};
+use super::options::default_page_servers;
+use super::protocol::{Job, Reply, Request, Server, Survey, agent_number};
+use super::random;
+use super::remote::{Host, News, Remote, State};
+use crate::run::event::Event;
+use crate::run::plan::Who;
+use crate::run::probe::{Probe, leader_first};
+use crate::run::stall::Stall;
+use crate::run::supervisor::Supervisor;
+use crate::units::show_duration;
+
+/// Once most hosts have answered, a remote shell that is silent for this long is left out.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Deadline for a silent remote shell otherwise, and for an agent's answer to a request.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Deadline for a cluster to form, unless a heap of unknown size has to be copied.
+const FORM_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time after which the hosts that have not answered are named.
+const REPORT_AFTER: Duration = Duration::from_secs(3);
+const POLL_PERIOD: Duration = Duration::from_millis(10);
+const STATUS_PERIOD: Duration = Duration::from_millis(25);
+/// Number of hosts that are tested as page servers beyond those needed.
+const SPARE_CANDIDATES: usize = 2;
+
+/// The user has interrupted the start-up.
+#[derive(Debug, thiserror::Error)]
+#[error("interrupted")]
+pub(in crate::run) struct Interrupted;
+
+/// Starts or attaches to the job. Returns the page servers, leader first, and the credentials.
+pub(in crate::run) fn start(
+    run: &mut Supervisor,
+    remote: &mut Remote,
+) -> anyhow::Result<(Address, Credentials)> {
+    let mut startup = Startup { run, remote };
+    startup.connect()?;
+    if let Some(job) = startup.running_job(|host| host.state != State::Up) {
+        return startup.attach(job);
+    }
+    // Each unsuccessful attempt excludes a host, so this loop ends.
+    loop {
+        if let Some(contact) = startup.launch()? {
+            return Ok(contact);
+        }
+    }
+}
+
+impl Supervisor {
+    /// Shows and counts what the hosts have reported.
+    pub(in crate::run) fn host_news(&mut self, news: Vec<News>) {
+        for item in news {
+            match item {
+                News::Line(who, line) => self.member_line(who, Instant::now(), line),
+                News::Died(who, cause) => self.count_death(who, Instant::now(), &cause),
+                News::Notice(text) => self.view.line(text),
+                News::Warning(text) => self.view.warning(text),
+            }
+        }
+    }
+}
+
+struct Startup<'a> {
+    run: &'a mut Supervisor,
+    remote: &'a mut Remote,
+}
+
+impl Startup<'_> {
+    /// Waits briefly for events, and returns the time on the remote's clock.
+    fn poll(&mut self) -> anyhow::Result<Duration> {
+        let news = self.remote.poll(POLL_PERIOD)?;
+        self.run.host_news(news);
+        if self
+            .run
+            .inbox
+            .try_iter()
+            .any(|it| matches!(it, Event::Stop))
+        {
+            return Err(Interrupted.into());
+        }
+        self.run.check_timeout()?;
+        Ok(self.remote.clock.now())
+    }
+
+    fn up(&self) -> Vec<usize> {
+        let hosts = &self.remote.hosts;
+        let is_up = |index: &usize| hosts[*index].state == State::Up;
+        (0..hosts.len()).filter(is_up).collect()
+    }
+
+    fn has_majority(&self) -> bool {
+        2 * self.up().len() > self.remote.hosts.len()
+    }
+
+    fn names(&self, indices: &[usize]) -> Vec<String> {
+        let name = |index: &usize| self.remote.hosts[*index].name.clone();
+        indices.iter().map(name).collect()
+    }
+
+    /// Waits until every host has answered or failed, or until a running job has been found.
+    fn connect(&mut self) -> anyhow::Result<()> {
+        let mut is_reported = false;
+        loop {
+            let now = self.poll()?;
+            let timeout = if self.has_majority() {
+                STRAGGLER_TIMEOUT
+            } else {
+                ANSWER_TIMEOUT
+            };
+            let hosts = self.remote.hosts.iter();
+            let awaited = hosts.filter(|it| it.state == State::Connecting);
+            let awaited = awaited.filter(|it| now - it.heard_at < timeout);
+            let awaited: Vec<_> = awaited.map(|it| it.name.as_str()).collect();
+            if awaited.is_empty() || self.running_job(|_| false).is_some() {
+                return Ok(());
+            }
+            if now > REPORT_AFTER && !std::mem::replace(&mut is_reported, true) {
+                let awaited = awaited.join(", ");
+                let text = format_args!("waiting for plurix to start on {awaited}");
+                self.run.view.line(text);
+            }
+        }
+    }
+
+    /// A job whose page servers have a quorum, counting the hosts that `may_run` it.
+    fn running_job(&self, may_run: impl Fn(&Host) -> bool) -> Option<Job> {
+        let hosts = &self.remote.hosts;
+        let mut found = hosts.iter().filter_map(|host| host.found.as_deref());
+        let job = found.find(|job| {
+            job.has_quorum(|name| {
+                hosts.iter().find(|it| it.name == name).is_none_or(|host| {
+                    host.found.as_ref().is_some_and(|it| it.id == job.id) || may_run(host)
+                })
+            })
+        });
+        job.cloned()
+    }
+
+    fn attach(&mut self, job: Job) -> anyhow::Result<(Address, Credentials)> {
+        let hosts = job.hosts.join(",");
+        ensure!(
+            job.hosts
+                .iter()
+                .all(|it| self.remote.config.names.contains(it)),
+            "a job with this --dir is running on {hosts}; list all these hosts to attach to it"
+        );
+        let text = format_args!("attaching to the job that is running on {hosts}");
+        self.run.view.announce(text);
+        let is_same = |server: &Server| server.arguments == self.server_arguments(server.who);
+        if job.homes.len() != self.run.options.stations as usize || !job.servers.iter().all(is_same)
+        {
+            let text = "the running job keeps the options that it was started with";
+            self.run.view.warning(text);
+        }
+        for host in self
+            .remote
+            .hosts
+            .iter()
+            .filter(|it| it.state == State::Closed)
+        {
+            let text = format_args!("cannot reach host {}: {}", host.name, host.problem);
+            self.run.view.warning(text);
+        }
+        self.run.options.page_servers = job.servers.len() as u32;
+        self.remote.job = Some(job.clone());
+        self.up()
+            .into_iter()
+            .for_each(|it| self.remote.send_job(it));
+        let contact = self.await_cluster(&job, &[], |_| true)?;
+        Ok(contact.expect("no host is required"))
+    }
+
+    /// Tries to start a new cluster on the hosts that are up. Returns `None` if one was lost.
+    fn launch(&mut self) -> anyhow::Result<Option<(Address, Credentials)>> {
+        self.exclude_lost()?;
+        self.remote.is_owner = true;
+        let dir = self.remote.config.dir.clone().map(OsString::from);
+        let Some(answers) = self.ask(&Request::Prepare { dir })? else {
+            return Ok(None);
+        };
+        let surveys = answers.into_iter().filter_map(|answer| match answer {
+            (index, Reply::Prepared(survey)) => Some((index, survey)),
+            _ => None,
+        });
+        let mut surveys: Vec<_> = surveys.collect();
+        // Hosts with recent replicas are the first candidates for page servers.
+        surveys.sort_by_key(|(_, survey)| Reverse(survey.replica.as_ref().map(|it| it.commit)));
+        let up = self.up();
+        let Some(chosen) = self.choose_servers(&surveys)? else {
+            return Ok(None);
+        };
+        let mut job = self.plan(&up, &surveys, &chosen)?;
+        for (host, index) in up.iter().enumerate() {
+            let job = Box::new(job.clone());
+            self.remote.hosts[*index].send(Request::Start { job, host });
+        }
+        let contact = self.await_cluster(&job, &up, |status| is_complete(&job, status))?;
+        if contact.is_none() {
+            // Starting over could silently discard the progress in a replica that failed to open.
+            for seed in job.servers.iter().filter(|it| it.is_seed) {
+                let host = &self.remote.hosts[up[seed.host]];
+                let (name, problem) = (&host.name, &host.problem);
+                let has_failed = host.state == State::Excluded;
+                ensure!(!has_failed, "cannot resume on host {name}: {problem}");
+            }
+            return Ok(None);
+        }
+        job.is_committed = true;
+        let servers = job.servers.iter().map(|it| job.hosts[it.host].as_str());
+        let servers = servers.collect::<Vec<_>>().join(",");
+        let (stations, hosts) = (job.homes.len(), job.hosts.join(","));
+        self.remote.job = Some(job);
+        for index in up {
+            self.remote.hosts[index].answer = None;
+            self.remote.send_job(index);
+        }
+        // No work may begin that a later launcher would not attach to.
+        self.await_answers()?;
+        let text =
+            format_args!("started {stations} stations on {hosts}; page servers on {servers}");
+        self.run.view.line(text);
+        Ok(contact)
+    }
+
+    /// Excludes the hosts that are not up, and fails unless most hosts remain. Requiring a
+    /// majority keeps a launcher that is cut off from starting a second copy of a running job.
+    fn exclude_lost(&mut self) -> anyhow::Result<()> {
+        let lost = self.remote.hosts.iter().filter(|it| it.state != State::Up);
+        let lost = lost.map(|host| format!("host {}: {}", host.name, host.problem));
+        let lost: Vec<_> = lost.collect();
+        let (up, all) = (self.up().len(), self.remote.hosts.len());
+        ensure!(
+            self.has_majority(),
+            "only {up} of {all} hosts are usable, but more than half are needed: {}",
+            lost.join("; ")
+        );
+        for host in &mut self.remote.hosts {
+            if host.state != State::Up {
+                host.exclude(host.problem.clone());
+            }
+        }
+        for text in lost {
+            self.run
+                .view
+                .warning(format_args!("continuing without {text}"));
+        }
+        let options = &mut self.run.options;
+        if !options.passed_on.has_page_servers {
+            options.page_servers = default_page_servers(up);
+        }
+        let servers = options.page_servers as usize;
+        ensure!(
+            servers <= up,
+            "--page-servers {servers} needs {servers} hosts, but only {up} are usable"
+        );
+        Ok(options.settings.check_servers(servers)?)
+    }
+
+    /// Sends a request to all hosts that are up. Returns their answers, or `None` if one was lost.
+    fn ask(&mut self, request: &Request) -> anyhow::Result<Option<Vec<(usize, Reply)>>> {
+        let asked = self.send_all(request);
+        self.collect(&asked)
+    }
+
+    fn send_all(&mut self, request: &Request) -> Vec<usize> {
+        let up = self.up();
+        for index in &up {
+            let host = &mut self.remote.hosts[*index];
+            host.answer = None;
+            host.send(request.clone());
+        }
+        up
+    }
+
+    fn collect(&mut self, asked: &[usize]) -> anyhow::Result<Option<Vec<(usize, Reply)>>> {
+        self.await_answers()?;
+        let answer = |index: &usize| {
+            let host = &mut self.remote.hosts[*index];
+            let answer = host.answer.take().filter(|_| host.state == State::Up);
+            Some((*index, answer?))
+        };
+        Ok(asked.iter().map(answer).collect())
+    }
+
+    /// Waits until each host that is up has answered, and excludes those that do not.
+    fn await_answers(&mut self) -> anyhow::Result<()> {
+        let deadline = self.remote.clock.now() + ANSWER_TIMEOUT;
+        let is_awaited = |host: &Host| host.state == State::Up && host.answer.is_none();
+        while self.remote.hosts.iter().any(is_awaited) {
+            if self.poll()? > deadline {
+                let timeout = show_duration(ANSWER_TIMEOUT);
+                for host in self.remote.hosts.iter_mut().filter(|it| is_awaited(it)) {
+                    host.exclude(format!("its agent did not answer within {timeout}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Chooses the page servers as positions in `surveys`, each with an address that all hosts
+    /// reach. Returns `None` if a host was lost, or was excluded because it reaches too few.
+    fn choose_servers(
+        &mut self,
+        surveys: &[(usize, Survey)],
+    ) -> anyhow::Result<Option<Vec<(usize, IpAddr)>>> {
+        let count = self.run.options.page_servers as usize;
+        let candidates = &surveys[..surveys.len().min(count + SPARE_CANDIDATES)];
+        let endpoints = candidates.iter().map(|(_, it)| it.endpoint.clone());
+        let endpoints: Vec<Endpoint> = endpoints.collect();
+        let mut problems = Vec::new();
+        for is_thorough in [false, true] {
+            let asked = self.send_all(&Request::Reach {
+                endpoints: endpoints.clone(),
+                is_thorough,
+            });
+            let own = reach(&endpoints, is_thorough)?;
+            let Some(answers) = self.collect(&asked)? else {
+                return Ok(None);
+            };
+            let reached = answers.iter().filter_map(|answer| match answer {
+                (index, Reply::Reached(reached)) => Some((*index, reached.as_slice())),
+                _ => None,
+            });
+            let (indices, reached): (Vec<_>, Vec<_>) = reached.unzip();
+            let chosen = choose(&endpoints, &own, &reached, count);
+            let describe = |candidate: usize, addresses: &[IpAddr]| {
+                let (index, survey) = &candidates[candidate];
+                let (name, port) = (&self.remote.hosts[*index].name, survey.endpoint.port);
+                format!("cannot connect to host {name} on TCP port {port} of {addresses:?}")
+            };
+            problems.clear();
+            if chosen.len() < count {
+                for (at, endpoint) in endpoints.iter().enumerate() {
+                    let problem = format!("this machine {}", describe(at, &endpoint.addresses));
+                    problems.extend(own[at].is_empty().then_some((candidates[at].0, problem)));
+                }
+                continue;
+            }
+            for (index, reached) in indices.into_iter().zip(reached) {
+                let missed = chosen.iter().find(|(at, it)| !reached[*at].contains(it));
+                problems.extend(missed.map(|(at, it)| (index, describe(*at, &[*it]))));
+            }
+            if problems.is_empty() {
+                return Ok(Some(chosen));
+            }
+        }
+        for (index, problem) in problems {
+            self.remote.hosts[index].exclude(problem);
+        }
+        Ok(None)
+    }
+
+    fn server_arguments(&self, who: Who) -> Vec<OsString> {
+        let (Who::Server(number) | Who::Station(number)) = who;
+        let options = &self.run.options;
+        let mut arguments = options.passed_on.settings.clone();
+        arguments.extend(options.images.passed_on(number));
+        arguments.extend_from_slice(&options.passed_on.logging);
+        arguments
+    }
+
+    /// The job for the hosts `up`, with the page servers `chosen` from `surveys`.
+    fn plan(
+        &self,
+        up: &[usize],
+        surveys: &[(usize, Survey)],
+        chosen: &[(usize, IpAddr)],
+    ) -> anyhow::Result<Job> {
+        let id = random();
+        let position = |index: &usize| up.iter().position(|it| it == index);
+        let replica = |at: usize| surveys[at].1.replica.as_ref();
+        let seed = chosen.iter().map(|(at, _)| *at).min();
+        let seed = seed.and_then(|at| Some((at, replica(at)?)));
+        if let Some((at, replica)) = seed {
+            let (host, name) = (&self.remote.hosts[surveys[at].0].name, &replica.name);
+            let text = format_args!("resuming from the heap {name} in --dir on host {host}");
+            self.run.view.announce(text);
+        } else if replica(0).is_some() {
+            let host = self.names(&[surveys[0].0]).concat();
+            bail!("cannot resume: host {host} has the heap, but not all hosts can connect to it");
+        }
+        let mut servers = Vec::new();
+        for (number, (at, address)) in (1..).zip(chosen) {
+            let (index, survey) = &surveys[*at];
+            let who = Who::Server(if chosen.len() == 1 { 0 } else { number });
+            let seed = seed.filter(|(seed, _)| seed == at);
+            let fresh = format!("server-{number}-{:08x}", id as u32);
+            servers.push(Server {
+                who,
+                host: position(index).expect("only hosts that are up were surveyed"),
+                address: SocketAddr::new(*address, survey.endpoint.port),
+                name: seed.map_or(fresh, |(_, replica)| replica.name.clone()),
+                is_seed: seed.is_some(),
+                arguments: self.server_arguments(who),
+            });
+        }
+        let options = &self.run.options;
+        let slots = self.remote.config.slots.iter().filter_map(position);
+        let cache = options.station_cache_bytes;
+        let cache = cache.map(|bytes| format!("--cache-bytes={bytes}").into());
+        let logging = options.passed_on.logging.iter().cloned();
+        let addresses = surveys.iter().flat_map(|(_, it)| &it.endpoint.addresses);
+        let addresses: BTreeSet<_> = addresses.map(ToString::to_string).collect();
+        Ok(Job {
+            id,
+            is_committed: false,
+            hosts: self.names(up),
+            servers,
+            homes: slots.cycle().take(options.stations as usize).collect(),
+            dir: self.remote.config.dir.clone().map(OsString::from),
+            station_arguments: logging.chain(cache).collect(),
+            failure_timeout: options.settings.failure_timeout(),
+            keys: JobKeys::generate(addresses.into_iter().collect())?,
+        })
+    }
+
+    /// Waits for a status that `is_ready`. Returns `None` if one of the `required` hosts is lost.
+    fn await_cluster(
+        &mut self,
+        job: &Job,
+        required: &[usize],
+        is_ready: impl Fn(&Status) -> bool,
+    ) -> anyhow::Result<Option<(Address, Credentials)>> {
+        let credentials = job.keys.credentials()?;
+        // The probe ends when `statuses` is dropped.
+        let (sender, statuses) = channel();
+        Probe::spawn(job.address(), credentials.clone(), STATUS_PERIOD, sender)?;
+        let is_copying = !job.is_committed && job.servers.iter().any(|it| it.is_seed);
+        let (mut stall, begun) = (Stall::new(job.homes.len() as u32), self.remote.clock.now());
+        loop {
+            let waited = self.poll()? - begun;
+            let hosts = &self.remote.hosts;
+            if required.iter().any(|it| hosts[*it].state != State::Up) {
+                return Ok(None);
+            }
+            for event in statuses.try_iter() {
+                match event {
+                    Event::Probe { status, .. } if is_ready(&status) => {
+                        return Ok(Some((leader_first(job.address(), &status), credentials)));
+                    }
+                    Event::Probe { status, .. } => stall.saw_status(waited, *status),
+                    Event::ProbeFailed(error) => stall.saw_error(error),
+                    _ => {}
+                }
+            }
+            let reason = stall.fault(waited);
+            let reason = reason
+                .as_deref()
+                .unwrap_or("waiting for all page servers and agents");
+            if stall.check(waited, 0).is_some() {
+                self.run
+                    .view
+                    .warning(format_args!("the cluster is not ready: {reason}"));
+            }
+            if waited > FORM_TIMEOUT && !is_copying {
+                let timeout = show_duration(FORM_TIMEOUT);
+                bail!("the cluster was not ready after {timeout}: {reason}");
+            }
+        }
+    }
+}
+
+/// Whether all page servers vote, and all agents and stations have joined.
+fn is_complete(job: &Job, status: &Status) -> bool {
+    let votes = |server: &Server| {
+        let address = server.address.to_string();
+        let known = status.servers.iter().find(|it| it.address == address);
+        known.is_some_and(|it| matches!(it.role.as_str(), "leader" | "voter"))
+    };
+    let connected = status.stations.iter().filter(|it| it.connected);
+    let connected: BTreeSet<_> = connected.map(|it| it.station).collect();
+    let mut members = (1..=job.homes.len() as u32).chain((0..job.hosts.len()).map(agent_number));
+    (job.servers.len() == 1 || job.servers.iter().all(votes))
+        && members.all(|number| connected.contains(&number))
+}

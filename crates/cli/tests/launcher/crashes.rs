@@ -1,0 +1,176 @@
+//! One of four hosts crashes silently while `plurix run --hosts` is running.
+
+use std::fs::File;
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use clap::Parser;
+use plurix::net::Credentials;
+use plurix::{Options, Station};
+use plurix_apps::AppCommand;
+use plurix_apps::team::Places;
+use serde_json::Value;
+
+use super::sshd::{Cluster, HOSTS};
+use super::{JACOBI, assert_clean, iterations_for, processes_using};
+
+/// Time that the computation takes without a fault.
+const WORK: Duration = Duration::from_secs(3);
+/// The page server with the lowest address founds the cluster and leads it.
+const LEADER: usize = 0;
+
+/// When the victim crashes.
+#[derive(Debug, Clone, Copy)]
+enum Moment {
+    AfterStart(Duration),
+    AtFirstProgress,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Scenario {
+    launcher: usize,
+    victim: usize,
+    moment: Moment,
+}
+
+/// Runs without a fault. Returns the summary.
+fn undisturbed(iterations: u64) -> Option<Value> {
+    let cluster = Cluster::start(None)?;
+    let mut run = cluster.run(cluster.network.switch(), &format!("{JACOBI} {iterations}"));
+    Some(run.summary())
+}
+
+/// Runs one scenario, checks the result and the surviving hosts, and prints the times.
+fn survive(scenario: Scenario, iterations: u64) -> Value {
+    let cluster = Cluster::start(None).unwrap();
+    let network = &cluster.network;
+    let line = format!("--dir job {JACOBI} {iterations}");
+    let is_over = AtomicBool::new(false);
+    let begun = Instant::now();
+    let (summary, crashed, changes) = std::thread::scope(|scope| {
+        let observer = scope.spawn(|| observe(&cluster, iterations, &is_over));
+        let driver = scope.spawn(|| {
+            let mut run = cluster.run(network.host(scenario.launcher), &line);
+            match scenario.moment {
+                Moment::AfterStart(delay) => sleep(delay),
+                Moment::AtFirstProgress => run.wait_for_log("phases,"),
+            }
+            let crashed = Instant::now();
+            network.crash(scenario.victim);
+            if scenario.victim == scenario.launcher && run.wait() != Some(0) {
+                run = cluster.run(network.switch(), &line);
+            }
+            (run.summary(), crashed)
+        });
+        let result = driver.join();
+        is_over.store(true, Ordering::Relaxed);
+        let (summary, crashed) = result.unwrap_or_else(|_| panic!("{scenario:?} failed"));
+        (summary, crashed, observer.join().unwrap())
+    });
+    for survivor in (0..HOSTS).filter(|it| *it != scenario.victim) {
+        assert_clean(&cluster.tmp(survivor));
+    }
+    // Reports that were under way can arrive after the crash, so recovery is the longest gap.
+    let gaps = changes.windows(2).filter(|pair| pair[1] > crashed);
+    let resumed = gaps.max_by_key(|pair| pair[1] - pair[0]);
+    let resumed = resumed.filter(|_| changes[0] < crashed);
+    let show = |time: Option<Duration>| time.map_or("-".to_owned(), |it| format!("{it:.2?}"));
+    println!(
+        "{scenario:?}: first phase after {}, progress resumed {} after the crash",
+        show(changes.first().map(|at| *at - begun)),
+        show(resumed.map(|pair| pair[1] - crashed)),
+    );
+    summary
+}
+
+/// Joins the job from the switch, and returns the times at which its phase count changed. Teams
+/// publish that count every 100 ms.
+fn observe(cluster: &Cluster, iterations: u64, is_over: &AtomicBool) -> Vec<Instant> {
+    #[derive(Parser)]
+    struct Line {
+        #[command(subcommand)]
+        app: AppCommand,
+    }
+    let namespace = File::open(cluster.network.switch().namespace_path()).unwrap();
+    rustix::thread::move_into_link_name_space(namespace.as_fd(), None).unwrap();
+    let line = format!("plurix jacobi --iterations {iterations}");
+    let app = Line::parse_from(line.split(' ')).app;
+    let mut app = app.into_app(Places::new(HOSTS as u32)).unwrap();
+    let (mut changes, mut done, mut station) = (Vec::new(), 0, None);
+    while !is_over.load(Ordering::Relaxed) {
+        sleep(Duration::from_millis(20));
+        station = station.or_else(|| join(cluster));
+        let Some(joined) = &mut station else {
+            continue;
+        };
+        if joined.latest().is_err() {
+            station = None;
+        } else if let Ok(progress) = app.progress(joined)
+            && std::mem::replace(&mut done, progress.done) != progress.done
+        {
+            changes.push(Instant::now());
+        }
+    }
+    changes
+}
+
+/// Joins with the address and the keys of any running station.
+fn join(cluster: &Cluster) -> Option<Station> {
+    let mut processes = (0..HOSTS).flat_map(|number| processes_using(&cluster.tmp(number)));
+    processes.find_map(|(_, line)| {
+        let address = line.iter().find_map(|it| it.strip_prefix("--join="))?;
+        let keys = line.iter().skip_while(|it| *it != "--keys").nth(1)?;
+        let mut options = Options::default();
+        options.credentials = Credentials::from_dir(Path::new(keys)).ok()?;
+        (options.observer, options.join_timeout) = (true, Duration::ZERO);
+        options.patience = Duration::from_secs(2);
+        Station::join(&address.parse().ok()?, options).ok()
+    })
+}
+
+#[test]
+fn a_job_survives_the_host_of_its_leader_and_launcher() {
+    let Some(sample) = undisturbed(200) else {
+        return;
+    };
+    let scenario = Scenario {
+        launcher: LEADER,
+        victim: LEADER,
+        moment: Moment::AtFirstProgress,
+    };
+    survive(scenario, iterations_for(2 * WORK, &sample));
+}
+
+/// `PLURIX_CRASH_RUNS` sets the number of runs (default 100), and `PLURIX_CRASH_SEED` the seed of
+/// the first one. Use `--nocapture` to see the times.
+#[test]
+#[ignore = "takes about 15 minutes"]
+fn a_job_survives_any_host_at_any_moment() {
+    let variable = |name, default| std::env::var(name).map_or(default, |it| it.parse().unwrap());
+    let (runs, first): (u64, u64) = (
+        variable("PLURIX_CRASH_RUNS", 100),
+        variable("PLURIX_CRASH_SEED", 0),
+    );
+    let Some(sample) = undisturbed(500) else {
+        return;
+    };
+    let iterations = iterations_for(WORK, &sample);
+    let expected = undisturbed(iterations).unwrap();
+    let duration = Duration::from_secs_f64(expected["wall_s"].as_f64().unwrap());
+    for seed in first..first + runs {
+        // Any 16 consecutive seeds cover all pairs of victim and launcher. Multiples of the golden
+        // ratio spread the moments evenly over the whole run, start-up included.
+        let fraction = (seed as f64 * 0.618_033_988_749_895).fract();
+        let scenario = Scenario {
+            victim: seed as usize % HOSTS,
+            launcher: seed as usize / HOSTS % HOSTS,
+            moment: Moment::AfterStart(duration.mul_f64(fraction)),
+        };
+        print!("seed {seed}, ");
+        let summary = survive(scenario, iterations);
+        assert_eq!(summary["facts"]["checksum"], expected["facts"]["checksum"]);
+    }
+}

@@ -1,0 +1,133 @@
+//! `plurix run` on several hosts: with a stand-in remote shell, a real `sshd`, and a real Slurm.
+
+mod crashes;
+mod shell;
+mod slurm;
+mod sshd;
+
+use std::fs::{self, File};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use tempfile::NamedTempFile;
+
+use crate::common::{file, wait_until};
+
+/// A team that is small enough for a busy machine. The iteration count follows.
+const JACOBI: &str = "jacobi --side 64 --json --iterations";
+/// Deadline for a run, including recovery from faults.
+const RUN_LIMIT: Duration = Duration::from_secs(180);
+
+/// A launcher process whose output can be read while it runs.
+struct Launcher {
+    child: Child,
+    output: NamedTempFile,
+    log: NamedTempFile,
+}
+
+impl Launcher {
+    fn spawn(mut command: Command) -> Self {
+        let [output, log] = [(); 2].map(|()| NamedTempFile::new().unwrap());
+        let append = |file: &NamedTempFile| File::options().append(true).open(file).unwrap();
+        command.stdout(append(&output)).stderr(append(&log));
+        let child = command.spawn().unwrap();
+        Self { child, output, log }
+    }
+
+    fn log(&self) -> String {
+        fs::read_to_string(&self.log).unwrap()
+    }
+
+    #[track_caller]
+    fn wait_for_log(&mut self, text: &str) {
+        wait_until(text, || {
+            let has_exited = self.child.try_wait().unwrap().is_some();
+            let log = self.log();
+            assert!(log.contains(text) || !has_exited, "no '{text}' in: {log}");
+            log.contains(text)
+        });
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.child), signal).unwrap();
+    }
+
+    /// Waits for the exit code, which is `None` after a signal.
+    #[track_caller]
+    fn wait(&mut self) -> Option<i32> {
+        let begun = Instant::now();
+        loop {
+            if let Some(status) = self.child.try_wait().unwrap() {
+                return status.code();
+            }
+            assert!(begun.elapsed() < RUN_LIMIT, "it hangs: {}", self.log());
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    /// Waits for a verified result, and returns the summary.
+    #[track_caller]
+    fn summary(&mut self) -> Value {
+        assert_eq!(self.wait(), Some(0), "{}", self.log());
+        let summary: Value = serde_json::from_slice(&fs::read(&self.output).unwrap()).unwrap();
+        assert_eq!(summary["verified"], true, "{summary}");
+        summary
+    }
+}
+
+impl Drop for Launcher {
+    fn drop(&mut self) {
+        // It has usually exited.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// The number of iterations that take about `time`, judging by the summary of a `sample` run.
+fn iterations_for(time: Duration, sample: &Value) -> u64 {
+    let fact = |name: &str| sample["facts"][name].as_f64().unwrap();
+    (fact("phases") * time.as_secs_f64() / fact("team seconds")) as u64 + 1
+}
+
+/// Creates an executable shell script.
+fn script(dir: &Path, name: &str, body: &str) -> PathBuf {
+    let path = file(dir, name, format!("#!/bin/sh\n{body}\n").as_bytes());
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+    path
+}
+
+/// `PATH`, preceded by `dir`.
+fn path_with(dir: &Path) -> String {
+    format!("{}:{}", dir.display(), std::env::var("PATH").unwrap())
+}
+
+/// A file of `/proc/PID` that holds NUL-separated words.
+fn words_of(pid: Pid, name: &str) -> Vec<String> {
+    let bytes = fs::read(format!("/proc/{}/{name}", pid.as_raw_nonzero())).unwrap_or_default();
+    let text = String::from_utf8_lossy(&bytes);
+    text.split('\0').map(str::to_owned).collect()
+}
+
+/// The `plurix` processes whose `TMPDIR` is `dir`, with their command lines.
+fn processes_using(dir: &Path) -> Vec<(Pid, Vec<String>)> {
+    let variable = format!("TMPDIR={}", dir.display());
+    let pids = fs::read_dir("/proc").unwrap();
+    let pids = pids.filter_map(|it| Pid::from_raw(it.ok()?.file_name().to_str()?.parse().ok()?));
+    let ours = pids.filter(|pid| words_of(*pid, "comm") == ["plurix\n"]);
+    let ours = ours.filter(|pid| words_of(*pid, "environ").contains(&variable));
+    ours.map(|pid| (pid, words_of(pid, "cmdline"))).collect()
+}
+
+/// Waits until no process uses the temporary directory `dir`, which must then be empty.
+#[track_caller]
+fn assert_clean(dir: &Path) {
+    wait_until("the end of all processes", || {
+        processes_using(dir).is_empty()
+    });
+    let files: Vec<_> = fs::read_dir(dir).unwrap().collect();
+    assert!(files.is_empty(), "{files:?}");
+}

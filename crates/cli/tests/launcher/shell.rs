@@ -1,0 +1,153 @@
+//! Hosts that all are this machine, behind a remote shell that executes its arguments directly.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use rustix::process::{Signal, kill_process};
+use tempfile::TempDir;
+
+use super::{JACOBI, Launcher, assert_clean, iterations_for, processes_using, script};
+use crate::common::{assert_fails, output, plurix, wait_for, wait_until};
+
+/// Host `down` refuses connections, and host `vax` has another architecture.
+const SHELL: &str = r#"host=$1; shift
+echo "Welcome to $host"
+case $host in
+down) echo "connection refused" >&2; exit 255 ;;
+vax) echo "plurix-copy-executable Linux vax"; exec cat >/dev/null ;;
+esac
+exec "$@""#;
+/// A job that runs until it is stopped.
+const ENDLESS: &str = "bank --tellers 1 --seconds 600";
+
+struct Hosts {
+    dir: TempDir,
+    tmp: PathBuf,
+}
+
+impl Hosts {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let tmp = dir.path().join("tmp");
+        fs::create_dir(&tmp).unwrap();
+        script(dir.path(), "shell", SHELL);
+        Self { dir, tmp }
+    }
+
+    fn run(&self, arguments: &str) -> Launcher {
+        let mut command = plurix(&format!("run {arguments}"));
+        command.args(["--ssh", "sh shell"]);
+        command.current_dir(&self.dir).env("TMPDIR", &self.tmp);
+        Launcher::spawn(command)
+    }
+}
+
+impl Drop for Hosts {
+    fn drop(&mut self) {
+        for (pid, _) in processes_using(&self.tmp) {
+            let _ = kill_process(pid, Signal::KILL);
+        }
+    }
+}
+
+#[test]
+fn options_that_cannot_work_on_several_hosts_are_refused() {
+    for (options, named) in [
+        ("--hosts a,b --kill 1@1s", "--kill"),
+        ("--hosts a,b --chaos 1s", "--chaos"),
+        ("--hosts a,b --spread", "--spread"),
+        ("--hosts a,b --keys k", "--keys"),
+        ("--hosts a,b --page-servers 3", "--page-servers"),
+        ("--hosts a,b,c --checkpoint none", "--checkpoint"),
+        ("--hosts a,,b", "invalid host"),
+        ("--hostfile /no/such/file", "/no/such/file"),
+        ("--ssh rsh", "--hosts"),
+    ] {
+        assert_fails(&output(&format!("run jacobi {options}")), 2, &[named]);
+    }
+}
+
+#[test]
+fn unusable_hosts_are_named_and_only_a_minority_is_tolerated() {
+    let hosts = Hosts::new();
+    let mut run = hosts.run(&format!("--hosts a,down,vax {JACOBI} 10"));
+    assert_eq!(run.wait(), Some(1));
+    for part in ["down: connection refused", "vax: its platform is Linux vax"] {
+        assert!(run.log().contains(part), "{}", run.log());
+    }
+    assert_clean(&hosts.tmp);
+
+    let mut run = hosts.run(&format!("--hosts a,down,b {JACOBI} 10"));
+    assert_eq!(run.summary()["stations"], 3);
+    assert!(run.log().contains("without host down"), "{}", run.log());
+    assert_clean(&hosts.tmp);
+}
+
+#[test]
+fn a_job_survives_its_launcher_and_its_agents() {
+    let hosts = Hosts::new();
+    let line = format!("--hosts a,b,c --dir job {ENDLESS}");
+    let mut first = hosts.run(&line);
+    first.wait_for_log("commits/s");
+    drop(first);
+
+    // A command that does not match the job must not stop it.
+    let mut other = hosts.run(&format!("{line} --accounts 77"));
+    assert_eq!(other.wait(), Some(1), "{}", other.log());
+
+    let mut second = hosts.run(&line);
+    second.wait_for_log("attaching");
+    second.wait_for_log("commits/s");
+    let find = |argument: &str| {
+        let mut all = processes_using(&hosts.tmp).into_iter();
+        Some(
+            all.find(|(_, line)| line.iter().any(|it| it == argument))?
+                .0,
+        )
+    };
+    for (argument, signal, message) in [
+        ("--station=2", Signal::STOP, "station 2 is back"),
+        ("--daemon", Signal::KILL, "reconnected to host"),
+    ] {
+        kill_process(wait_for(argument, || find(argument)), signal).unwrap();
+        second.wait_for_log(message);
+    }
+    second.signal(Signal::INT);
+    assert_eq!(second.wait(), Some(130), "{}", second.log());
+    assert_clean(&hosts.tmp);
+}
+
+#[test]
+fn a_job_that_finished_without_a_launcher_is_collected_from_other_hosts() {
+    let hosts = Hosts::new();
+    let sample = hosts.run(&format!("--hosts a,b,c {JACOBI} 100")).summary();
+    let iterations = iterations_for(Duration::from_secs(2), &sample);
+    let line = format!("--dir job --failure-timeout 1s {JACOBI} {iterations}");
+    let mut first = hosts.run(&format!("--hosts a,b,c {line}"));
+    first.wait_for_log("started 3 stations");
+    wait_until("progress or the end", || {
+        first.log().contains("phases") || first.child.try_wait().unwrap().is_some()
+    });
+    drop(first);
+    assert_clean(&hosts.tmp);
+
+    let mut second = hosts.run(&format!("--hosts x,y,z {line}"));
+    assert_eq!(second.summary()["commits"], 0, "{}", second.log());
+    assert!(second.log().contains("resuming"), "{}", second.log());
+    assert_eq!(
+        fs::read_dir(hosts.dir.path().join("job")).unwrap().count(),
+        3
+    );
+    assert_clean(&hosts.tmp);
+}
+
+#[test]
+fn a_job_without_a_directory_ends_with_its_launcher() {
+    let hosts = Hosts::new();
+    let mut run = hosts.run(&format!("--hosts a,b --failure-timeout 1s {ENDLESS}"));
+    run.wait_for_log("commits/s");
+    drop(run);
+    wait_until("the end", || processes_using(&hosts.tmp).is_empty());
+    assert_clean(&hosts.tmp);
+}

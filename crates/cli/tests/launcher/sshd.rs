@@ -1,0 +1,118 @@
+//! Four hosts in network namespaces, each with a real `sshd`.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+
+use plurix_skip::{require_program, skip};
+
+use super::{JACOBI, Launcher, assert_clean, path_with, script};
+use crate::common::network::{Host, Network};
+use crate::common::{PLURIX, file, wait_until};
+
+pub(super) const HOSTS: usize = 4;
+const SSHD: &str = "/usr/sbin/sshd";
+
+/// Hosts that `ssh` knows as `node0` to `node3`. These names do not resolve.
+pub(super) struct Cluster {
+    pub(super) network: Network,
+    daemons: Vec<Child>,
+}
+
+impl Cluster {
+    /// The host `bare` does not see the `plurix` executable. Returns `None` after a skip.
+    pub(super) fn start(bare: Option<usize>) -> Option<Self> {
+        if !rustix::process::geteuid().is_root() {
+            skip("root", "sshd needs root for privilege separation");
+            return None;
+        }
+        if !fs::exists(SSHD).unwrap() {
+            skip("sshd", format_args!("{SSHD} does not exist"));
+            return None;
+        }
+        require_program("ssh", &["-V"]).then_some(())?;
+        let mut cluster = Self {
+            network: Network::new(HOSTS)?,
+            daemons: Vec::new(),
+        };
+        let dir = cluster.network.dir().to_owned();
+        let key = dir.join("key").display().to_string();
+        let mut keygen = Command::new("ssh-keygen");
+        keygen.args(["-q", "-t", "ed25519", "-N", "", "-f", &key]);
+        assert!(keygen.status().unwrap().success());
+        fs::create_dir_all("/run/sshd").unwrap();
+        let mut aliases = String::new();
+        for (number, host) in cluster.network.hosts().iter().enumerate() {
+            let (tmp, pid_file) = (cluster.tmp(number), dir.join(format!("sshd{number}.pid")));
+            fs::create_dir(&tmp).unwrap();
+            let config = format!(
+                "HostKey {key}\nAuthorizedKeysFile {key}.pub\nStrictModes no\nPidFile {}\n\
+                 SetEnv TMPDIR={}\n",
+                pid_file.display(),
+                tmp.display()
+            );
+            let config = file(&dir, &format!("sshd{number}.conf"), config.as_bytes());
+            let mut start = format!("exec {SSHD} -D -f {}", config.display());
+            if bare == Some(number) {
+                start = format!("mount --bind /dev/null '{PLURIX}' && {start}");
+            }
+            let mut command = host.command("unshare", "--mount sh -c");
+            let daemon = command.arg(start).stdout(Stdio::null()).spawn();
+            cluster.daemons.push(daemon.unwrap());
+            wait_until("sshd", || pid_file.exists());
+            aliases += &format!("Host node{number}\nHostName {}\n", host.ip);
+        }
+        let config = format!(
+            "IdentityFile {key}\nStrictHostKeyChecking no\nUserKnownHostsFile /dev/null\n\
+             LogLevel ERROR\n{aliases}"
+        );
+        let config = file(&dir, "ssh.conf", config.as_bytes());
+        let ssh = format!("PATH=${{PATH#*:}} exec ssh -F {} \"$@\"", config.display());
+        script(&dir, "ssh", &ssh);
+        Some(cluster)
+    }
+
+    /// The temporary directory of a host.
+    pub(super) fn tmp(&self, number: usize) -> PathBuf {
+        self.network.dir().join(format!("tmp{number}"))
+    }
+
+    /// Starts `plurix run` for all hosts on the machine `from`.
+    pub(super) fn run(&self, from: &Host, arguments: &str) -> Launcher {
+        let hosts = "node0,root@node1,node2,node3";
+        let mut command = from.plurix(&format!("run --hosts {hosts} {arguments}"));
+        let dir = self.network.dir();
+        command.current_dir(dir).env("PATH", path_with(dir));
+        command.env("TMPDIR", dir);
+        Launcher::spawn(command)
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        for daemon in &mut self.daemons {
+            // The daemon of a crashed host is already dead.
+            let _ = daemon.kill();
+            let _ = daemon.wait();
+        }
+    }
+}
+
+#[test]
+fn a_job_runs_over_ssh_and_leaves_nothing_behind() {
+    let Some(cluster) = Cluster::start(Some(1)) else {
+        return;
+    };
+    // Like a container bridge: the same address on every host, which leads to no other host.
+    for host in cluster.network.hosts() {
+        let added = host.command("ip", "addr add 10.1.0.1/16 dev lo").status();
+        assert!(added.unwrap().success());
+    }
+    let mut run = cluster.run(cluster.network.switch(), &format!("{JACOBI} 50"));
+    assert_eq!(run.summary()["stations"], HOSTS);
+    assert!(!run.log().contains("without host"), "{}", run.log());
+    for (number, host) in cluster.network.hosts().iter().enumerate() {
+        assert_clean(&cluster.tmp(number));
+        wait_until("the end of the sessions", || host.processes().len() == 1);
+    }
+}
