@@ -161,5 +161,9 @@ fn with_causes(error: &anyhow::Error) -> String {
 /// Whether it helps nobody to start the process again as it was.
 fn is_hopeless(error: &anyhow::Error) -> bool {
     let error = error.downcast_ref::<plurix::Error>();
-    error.is_some_and(|error| matches!(error.kind(), plurix::ErrorKind::Reservation { .. }))
+    error.is_some_and(|error| match error.kind() {
+        plurix::ErrorKind::Reservation { .. } => true,
+        plurix::ErrorKind::Team(why) => matches!(**why, plurix::team::TeamError::Excluded { .. }),
+        _ => false,
+    })
 }

@@ -178,6 +178,7 @@ fn the_other_chapters_do_what_they_show() {
         "effects.md",
         "teams.md",
         "failure.md",
+        "cluster.md",
         "weeks.md",
         "tuning.md",
     ] {

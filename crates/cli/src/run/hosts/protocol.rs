@@ -61,6 +61,8 @@ pub(super) enum Reply {
         station_bytes: u64,
         server_bytes: u64,
     },
+    /// The host cannot run stations. Its page server, if any, continues.
+    Retired(String),
     /// The host cannot run its part of the job, and the agent exits.
     Failed(String),
     /// A launcher has requested [`Request::Stop`].

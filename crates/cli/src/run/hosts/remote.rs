@@ -56,6 +56,8 @@ pub(super) struct Host {
     /// The answer to the latest request.
     pub(super) answer: Option<Reply>,
     pub(super) heard_at: Duration,
+    /// Set if the host cannot run stations.
+    is_retired: bool,
     script: Vec<u8>,
     link: Option<Link>,
     /// Set until the link has delivered its last event.
@@ -130,6 +132,7 @@ impl Remote {
                 answer: None,
                 heard_at: Duration::ZERO,
                 script: bootstrap_script(&identity, &arguments)?,
+                is_retired: false,
                 link: None,
                 is_linked: false,
                 requests: None,
@@ -228,6 +231,7 @@ impl Remote {
         match reply {
             Reply::Hello(found) => {
                 (host.state, host.found) = (State::Up, found);
+                host.is_retired = false;
                 if host.reconnects > 0 {
                     news.push(News::Notice(format!("reconnected to host {name}")));
                 }
@@ -258,6 +262,18 @@ impl Remote {
                 {
                     bail!("too few page servers are left after host {name} failed: {problem}");
                 }
+            }
+            Reply::Retired(reason) => {
+                host.is_retired = true;
+                if self
+                    .hosts
+                    .iter()
+                    .all(|it| it.is_retired || it.state != State::Up)
+                {
+                    bail!("no host is left that can run stations; on host {name}, {reason}");
+                }
+                let text = format!("moving the stations of host {name} to other hosts: {reason}");
+                news.push(News::Warning(text));
             }
             Reply::Stopping => bail!("another plurix run with the same --dir has stopped the job"),
             answer @ (Reply::Prepared(_) | Reply::Reached(_) | Reply::Committed) => {

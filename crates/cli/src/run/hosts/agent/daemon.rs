@@ -23,7 +23,7 @@ const TICK: Duration = Duration::from_millis(10);
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Failure timeouts to wait for a launcher whose connection has closed.
 const SHORT_LINGER: u32 = 5;
-/// Failure timeouts to wait for a silent launcher, or for a cluster that has no leader.
+/// Failure timeouts to wait for a silent launcher, or for a cluster without leader or stations.
 const LONG_LINGER: u32 = 30;
 /// Time for the last message to reach the launchers before the daemon exits.
 const FLUSH_DELAY: Duration = Duration::from_millis(200);
@@ -186,6 +186,9 @@ impl Daemon {
                     self.reply(number, Reply::Committed);
                     self.members.iter_mut().for_each(Members::commit);
                 }
+                if let Some(reason) = self.members.as_ref().and_then(|it| it.retired.clone()) {
+                    self.reply(number, Reply::Retired(reason));
+                }
             }
             Request::Stop => {
                 self.broadcast(&Reply::Stopping);
@@ -233,8 +236,8 @@ impl Daemon {
             Some(members) if outlives_launcher => {
                 // Waiting lets the other agents see the end before the page servers are gone.
                 let is_over = members.idle_for(now, unattended > timeout) > 2 * timeout;
-                let is_cut_off = members.leaderless_for(now) > long;
-                unattended > short && (is_over || is_cut_off)
+                let is_blocked = members.blocked_for(now) > long;
+                unattended > short && (is_over || is_blocked)
             }
             Some(_) => self.launchers.is_empty() && unattended > short,
         }

@@ -46,6 +46,10 @@ pub(super) struct Members {
     settled: Option<usize>,
     /// Set while the page server runs standalone to drop its replica's former peers.
     is_seeding: bool,
+    /// Why this host runs no more stations.
+    pub(super) retired: Option<String>,
+    credentials: Credentials,
+    /// When a leader last reported a cluster that has stations.
     status_at: Duration,
     checked_at: Duration,
     reported_at: Duration,
@@ -73,7 +77,13 @@ impl Members {
                 STATUS_PERIOD,
                 events.clone(),
             )?,
-            presence: Presence::spawn(address.clone(), credentials, agent_number(host))?,
+            presence: Presence::spawn(
+                address.clone(),
+                credentials.clone(),
+                Some(agent_number(host)),
+            )?,
+            credentials,
+            retired: None,
             job,
             host,
             slots: BTreeMap::new(),
@@ -157,12 +167,15 @@ impl Members {
     pub(super) fn poll(&mut self, now: Duration, replies: &mut Vec<Reply>) -> anyhow::Result<()> {
         while let Ok(event) = self.inbox.try_recv() {
             match event {
+                Event::Process { who, .. } if !self.slots.contains_key(&who) => {}
                 Event::Process { who, at, what, .. } => match what {
                     ProcessEvent::Line(text) => self.line(who, at, text, replies),
                     ProcessEvent::Ended => self.exited(who, at, replies)?,
                 },
                 Event::Probe { asked, status, .. } => {
-                    self.status_at = now;
+                    if status.stations.iter().any(|it| !it.observer) {
+                        self.status_at = now;
+                    }
                     self.reconcile(asked, &status, replies)?;
                 }
                 _ => {}
@@ -177,7 +190,7 @@ impl Members {
             self.checked_at = now;
             let killed = slot::kill_stopped(&mut self.slots, now, self.job.failure_timeout);
             replies.extend(killed.into_iter().map(Reply::Notice));
-            if self.settled != Some(self.presence.view().stations) {
+            if self.retired.is_none() && self.settled != Some(self.presence.view().stations) {
                 self.probe.poke();
             }
         }
@@ -210,7 +223,13 @@ impl Members {
 
     fn exited(&mut self, who: Who, at: Instant, replies: &mut Vec<Reply>) -> anyhow::Result<()> {
         let slot = self.slots.entry(who).or_default();
-        if let Some(exited) = slot.exited(who, at)?
+        let exited = match slot.exited(who, at) {
+            Err(error) if !who.is_server() && self.job.is_committed => {
+                return self.retire(error.to_string(), replies);
+            }
+            exited => exited?,
+        };
+        if let Some(exited) = exited
             && !slot.is_killed
         {
             let cause = format!("{} on host {}", exited.cause, self.job.hosts[self.host]);
@@ -218,6 +237,17 @@ impl Members {
         }
         self.settled = None;
         self.probe.poke();
+        Ok(())
+    }
+
+    /// Hands this host's stations over to the other hosts, by giving up the agent's number.
+    fn retire(&mut self, reason: String, replies: &mut Vec<Reply>) -> anyhow::Result<()> {
+        let stations = self.slots.extract_if(.., |who, _| !who.is_server());
+        let processes = stations.filter_map(|(_, slot)| slot.process).collect();
+        terminate(processes, Duration::ZERO);
+        self.presence = Presence::spawn(self.address.clone(), self.credentials.clone(), None)?;
+        replies.push(Reply::Retired(reason.clone()));
+        self.retired = Some(reason);
         Ok(())
     }
 
@@ -229,6 +259,9 @@ impl Members {
         replies: &mut Vec<Reply>,
     ) -> anyhow::Result<()> {
         self.address = leader_first(self.address.clone(), status);
+        if self.retired.is_some() {
+            return Ok(());
+        }
         let killed = slot::kill_dropped(&mut self.slots, asked, status);
         replies.extend(killed.into_iter().map(Reply::Notice));
         let members = status.stations.iter().map(|it| (it.station, it.connected));
@@ -270,8 +303,8 @@ impl Members {
         Ok(())
     }
 
-    /// Time since a leader last answered.
-    pub(super) fn leaderless_for(&self, now: Duration) -> Duration {
+    /// Time for which the cluster has had no reachable leader, or no station.
+    pub(super) fn blocked_for(&self, now: Duration) -> Duration {
         now - self.status_at
     }
 

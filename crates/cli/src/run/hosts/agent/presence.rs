@@ -35,13 +35,14 @@ pub(super) struct View {
 pub(super) struct Presence(Arc<Mutex<View>>);
 
 impl Presence {
+    /// Joins under the station `number`, or under any number.
     pub(super) fn spawn(
         address: Address,
         credentials: Credentials,
-        number: u32,
+        number: Option<u32>,
     ) -> io::Result<Self> {
         let mut options = Options::default();
-        (options.station, options.observer) = (Some(number), true);
+        (options.station, options.observer) = (number, true);
         (options.credentials, options.spin) = (credentials, Duration::ZERO);
         options.join_timeout = Duration::ZERO;
         let view = Arc::default();
@@ -108,7 +109,9 @@ fn observe(
 ) -> plurix::Result<()> {
     let (joined_at, incarnation) = (Instant::now(), station.incarnation());
     // A station that was dropped rejoins by itself, possibly under another number.
-    while Some(station.number()) == options.station && station.incarnation() == incarnation {
+    while options.station.is_none_or(|it| it == station.number())
+        && station.incarnation() == incarnation
+    {
         station.latest()?;
         let wants_idle = shared
             .upgrade()
