@@ -27,9 +27,6 @@ use crate::station::Station;
 /// While stations meet, it is looked this often whether the team is still the same.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
-/// An incomplete team reports what it is waiting for after this time.
-const REPORT_AFTER: Duration = Duration::from_secs(5);
-
 /// What is written before a cut is mostly read behind it: so for one part in so many of the time from one line to the next, the page
 /// server may hear it pass before it is named.
 const PASSING: u32 = 10;
@@ -239,7 +236,6 @@ fn form(
     door: &mut Door,
     deadline: Instant,
 ) -> Result<Formation> {
-    let begun = Instant::now();
     let mut warnings = Warnings::new(station.watch_session(), &team.name);
     loop {
         let mut formation = record::enlist(station, team, &door.address, door.incarnation)?;
@@ -262,14 +258,7 @@ fn form(
         if Instant::now() > deadline {
             return Err(TeamError::Absent(Rank(team.stations - 1)).into());
         }
-        if begun.elapsed() > REPORT_AFTER {
-            let missing = station.transaction(|tx| record::vacancies(tx, &team.name))?;
-            let text = format!(
-                "waiting for {missing} of {} stations to join",
-                team.stations
-            );
-            warnings.set(Some(text), None);
-        }
+        warnings.check_vacancies(station, team.stations)?;
         station.wait_for_news(LOOK_AGAIN)?;
         station.latest()?;
     }

@@ -11,8 +11,9 @@ use zerocopy::FromZeros;
 use super::stations::Tally;
 use super::statistics::{self, Slot};
 use super::waits::{Waits, ns};
+use super::watchdog::Warnings;
 use super::workers::Care;
-use super::{Counts, RegionCounts, TeamOptions};
+use super::{Consistency, Counts, RegionCounts, TeamOptions};
 use crate::error::{ErrorKind, Result, is_of_station};
 use crate::ptr::Ptr;
 use crate::station::Station;
@@ -95,6 +96,10 @@ impl Reporter<'_> {
             statistics_due: now + STATISTICS_PERIOD,
         };
         let mut failed = None;
+        // Other teams stop when a station fails, and report missing stations while they form again.
+        let is_transactional = team.consistency == Some(Consistency::Transactional);
+        let mut warnings =
+            is_transactional.then(|| Warnings::new(station.watch_session(), &team.name));
         loop {
             match bell.recv_timeout(last.pause()) {
                 Ok(()) => care.attend(station)?,
@@ -118,6 +123,9 @@ impl Reporter<'_> {
             if now >= last.statistics_due {
                 last.statistics_due = now + STATISTICS_PERIOD;
                 passed_over(self.report_statistics(station, &mut last))?;
+                if let Some(warnings) = &mut warnings {
+                    passed_over(warnings.check_vacancies(station, team.stations))?;
+                }
             }
         }
         passed_over(self.report_statistics(station, &mut last))?;

@@ -16,21 +16,26 @@ use tracing::warn;
 
 use super::TeamError;
 use super::engine::Engine;
-use super::record::Formation;
+use super::record::{self, Formation};
 use super::waits::ns;
 use crate::session::SessionWatch;
+use crate::station::Station;
 
 /// Interval between two checks of the membership. It adds to the recovery time.
 const PERIOD: Duration = Duration::from_millis(20);
 /// Interval between two looks at the engine, whose lock the workers need.
 const ENGINE_PERIOD: Duration = Duration::from_millis(100);
+/// An incomplete team reports that after this time.
+const REPORT_AFTER: Duration = Duration::from_secs(5);
 /// A checkpoint is overdue after two checkpoint intervals plus this time.
 const OVERDUE_GRACE: Duration = Duration::from_secs(5);
 
 /// Publishes the warnings of one team, and withdraws them when it is dropped.
 pub(super) struct Warnings {
-    pub(super) session: SessionWatch,
+    session: SessionWatch,
     team: String,
+    /// Since when the team has been incomplete, as far as this station has checked.
+    incomplete_since: Option<Instant>,
     current: TeamHealth,
 }
 
@@ -39,8 +44,24 @@ impl Warnings {
         Self {
             session,
             team: team.to_owned(),
+            incomplete_since: None,
             current: TeamHealth::default(),
         }
+    }
+
+    /// Warns if ranks of the team have been vacant for several seconds.
+    pub(super) fn check_vacancies(
+        &mut self,
+        station: &mut Station,
+        size: u16,
+    ) -> crate::Result<()> {
+        let missing = station.transaction(|tx| record::vacancies(tx, &self.team))?;
+        let since = self.incomplete_since.unwrap_or_else(Instant::now);
+        self.incomplete_since = (missing > 0).then_some(since);
+        let is_long = missing > 0 && since.elapsed() > REPORT_AFTER;
+        let warning = is_long.then(|| format!("waiting for {missing} of {size} stations to join"));
+        self.set(warning, None);
+        Ok(())
     }
 
     /// Replaces the warning. `overdue` is the age of the last checkpoint if the next one is overdue.

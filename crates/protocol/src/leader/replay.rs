@@ -234,17 +234,24 @@ impl Leader {
             self.cuts.push((self.generation, self.number));
             self.append(Body::Generation);
         }
-        // No leader has heard the members during the election. Counting that time lets a station
-        // that crashed with the old leader be removed as quickly as any other.
+        for slot in self.members.slots() {
+            self.members.relink(slot, Link::Lost { since: Aside(now) });
+        }
+        self.restart_timeouts(now);
+        self.begin_keeping(now);
+    }
+
+    /// Restarts the failure timeout of all members. Call it before each tick while a new leader does
+    /// not accept connections yet, because the members cannot resume their sessions until then.
+    ///
+    /// The election counts towards the timeout, so that a station that crashed together with the
+    /// old leader is removed as quickly as any other.
+    pub fn restart_timeouts(&mut self, now: Time) {
         let election = self
             .settings
             .election_timeout
             .0
             .min(self.settings.resume_max.0 / 2);
-        let since = Aside(Time(now.0.saturating_sub(election)));
-        for slot in self.members.slots() {
-            self.members.relink(slot, Link::Lost { since });
-        }
-        self.begin_keeping(now);
+        self.members.excuse(Time(now.0.saturating_sub(election)));
     }
 }

@@ -364,6 +364,9 @@ impl<D: Disk> Core<D> {
     /// Does what is due.
     pub fn tick(&mut self, now: Time) -> Result<(), ServerError> {
         if self.leads() {
+            if !self.is_open() {
+                self.leader.restart_timeouts(now);
+            }
             if self.leader.next_timeout() <= now {
                 self.handle(now, Event::Tick);
             }
