@@ -33,6 +33,8 @@ pub struct Route(Arc<Mutex<Known>>);
 struct Known {
     /// All of them; the first one led the last time.
     servers: Vec<Address>,
+    /// The list that the route was created with.
+    given: Vec<Address>,
 }
 
 impl Route {
@@ -41,6 +43,7 @@ impl Route {
     pub fn new(address: &Address) -> Self {
         Self(Arc::new(Mutex::new(Known {
             servers: address.clone().into_all(),
+            given: address.clone().into_all(),
         })))
     }
 
@@ -137,9 +140,15 @@ impl Route {
     }
 
     /// Records that `address` leads, and which servers it named.
-    fn found(&self, address: Address, servers: Vec<Address>) {
+    fn found(&self, address: Address, mut servers: Vec<Address>) {
         let mut known = self.known();
         if !servers.is_empty() {
+            // While a cluster is being founded, the leader names only those that have joined so
+            // far. The others are still needed to find its successor.
+            if known.given.len() > 1 {
+                let unnamed = known.given.iter().filter(|it| !servers.contains(it));
+                servers.extend(unnamed.cloned().collect::<Vec<_>>());
+            }
             known.servers = servers;
         }
         known.servers.retain(|other| *other != address);
@@ -190,5 +199,18 @@ impl Client<'_> {
             });
         });
         spawned.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn given_servers_are_kept_when_the_leader_does_not_name_them_yet() {
+        let route = Route::new(&"a:1,b:1,c:1".parse().unwrap());
+        let founder: Address = "b:1".parse().unwrap();
+        route.found(founder.clone(), vec![founder]);
+        assert_eq!(route.address().to_string(), "b:1,a:1,c:1");
     }
 }

@@ -30,7 +30,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 const RECONNECTS_MAX: u32 = 25;
 /// Deadline for agents to stop. A page server may have to write a last checkpoint.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time for remote shells to exit after their agents have.
+/// Time for remote shells to deliver a request, or to exit after their agents have.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_PERIOD: Duration = Duration::from_millis(10);
 
@@ -367,8 +367,12 @@ impl Remote {
             return Vec::new();
         }
         let begun = self.clock.now();
-        while self.clock.now() - begun < STOP_TIMEOUT && !is_impatient() {
+        while self.clock.now() - begun < STOP_TIMEOUT {
             let now = self.clock.now();
+            // Even a second signal waits until the requests have left. `timeout` sends two.
+            if now - begun > EXIT_TIMEOUT && is_impatient() {
+                break;
+            }
             let is_stopping = |host: &Host| {
                 let is_reachable = host.requests.is_some() || is_up(host);
                 host.is_linked && is_reachable && now - host.heard_at < self.silence_max
