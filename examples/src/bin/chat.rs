@@ -7,14 +7,14 @@ use anyhow::Result;
 use clap::Parser;
 use plurix::collections::{HeapStr, HeapVec};
 use plurix::{Station, plain};
-use plurix_examples::{Join, Role};
+use plurix_examples::Join;
 
 /// A chat over a shared heap; it lasts as long as the first member.
 #[derive(Parser)]
 #[command(after_help = "\
 Examples:
   chat --name Ada                                         # the first member
-  chat --name Charles --join unix:/tmp/plurix-XXXX/socket # another one, from another terminal
+  chat --name Charles --join unix:/tmp/plurix-XXXX/heap/socket # another one, from another terminal
   printf 'hello\\n' | chat --name Ada                      # lines from a file or another program")]
 struct Arguments {
     /// What others call you
@@ -35,18 +35,11 @@ struct Line {
     text: HeapStr,
 }
 
+/// Sends lines on this thread and prints them on another, each with a station of its own.
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    match arguments.join.begin(1)? {
-        Role::Station(speaker) => chat(*speaker, &arguments),
-        Role::First(cluster) => cluster.finish(),
-    }
-}
-
-/// Speaks in this thread and listens in another one, each with a station of its own.
-fn chat(mut speaker: Station, arguments: &Arguments) -> Result<()> {
-    let address = arguments.join.join.as_ref();
-    let listener = plurix_examples::join(address.expect("a station has joined"), true)?;
+    let heap = arguments.join.open()?;
+    let (mut speaker, listener) = (heap.station()?, heap.station()?);
     let lines = speaker.transaction(|tx| tx.named::<HeapVec<Line>>("chat"))?;
     let me = speaker.incarnation().0;
     let listening = std::thread::spawn(move || listen(listener, lines, me));

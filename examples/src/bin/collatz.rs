@@ -4,41 +4,24 @@
 //!
 //! Kill a station: the team goes back to its last recovery line, with both regions, and finds the same.
 
-use std::time::Duration;
-
-use anyhow::Result;
 use clap::Parser;
-use plurix::team::{
-    Consistency, LineOptions, Program, Region, RegionOptions, Setup, TeamError, TeamOptions, Turn,
-    Worker,
-};
-use plurix::{ErrorKind, Station, plain};
-use plurix_examples::{Join, Role};
+use plurix::plain;
+use plurix::team::{self, Consistency, Program, Region, RegionOptions, Setup, Turn, Worker};
 
-/// Finds the number with the longest Collatz sequence, on several processes.
-#[derive(Parser)]
+/// Finds the number with the longest Collatz sequence.
+#[derive(Debug, Parser)]
 #[command(after_help = "\
 Examples:
-  collatz                                # below 3 million, two stations
-  collatz --below 100000000              # kill -9 a station meanwhile")]
-struct Arguments {
-    /// Look at the numbers below this one
+  collatz
+  plurix run --stations 2 --kill 1@2s ./collatz --below 100000000")]
+struct Collatz {
+    /// Examine the numbers below this one
     #[arg(long, default_value_t = 3_000_000)]
     below: usize,
-    /// Station processes to start
-    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=64))]
-    stations: u16,
-    #[command(flatten)]
-    join: Join,
 }
 
 /// The team looks at so many numbers between two barriers.
 const AT_ONCE: usize = 500_000;
-const RESULT: &str = "longest";
-
-struct Collatz {
-    below: usize,
-}
 
 #[plain]
 struct Memory {
@@ -110,40 +93,9 @@ fn steps_from(mut number: u64) -> u16 {
     steps
 }
 
-fn work(station: &mut Station, arguments: &Arguments) -> Result<()> {
-    let mut team = TeamOptions::new("collatz").stations(arguments.stations);
-    team.lines = Some(LineOptions::every(Duration::from_millis(500)));
-    let below = arguments.below;
-    let ran = station.run_team_to(&team, &Collatz { below }, |tx, report| {
-        let found = tx.alloc(report.outputs[0])?;
-        tx.set_root(RESULT, found)
-    });
-    match ran {
-        // It has taken the place of one that was killed when all was done.
-        Err(error) if matches!(error.kind(), ErrorKind::Team(why) if matches!(**why, TeamError::Over)) => {
-            Ok(())
-        }
-        ran => Ok(ran.map(drop)?),
-    }
-}
-
-fn main() -> Result<()> {
-    let arguments = Arguments::parse();
-    match arguments.join.begin(arguments.stations.into())? {
-        Role::Station(mut station) => work(&mut station, &arguments),
-        Role::First(cluster) => {
-            let mut observer = cluster.observe()?;
-            let [steps, number] =
-                observer.transaction(|tx| match tx.find_root::<[u64; 2]>(RESULT)? {
-                    Some(found) => tx.get(found).copied(),
-                    None => Err(tx.wait_for_change()),
-                })?;
-            println!(
-                "{number} takes {steps} steps, the most below {}",
-                arguments.below
-            );
-            drop(observer);
-            cluster.finish()
-        }
-    }
+fn main() -> plurix::Result<()> {
+    let done = team::launch(Collatz::parse())?;
+    let ([steps, number], below) = (done.output, done.program.below);
+    println!("{number} takes {steps} steps, the most below {below}");
+    Ok(())
 }

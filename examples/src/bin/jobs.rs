@@ -19,11 +19,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 use plurix::collections::{HeapMap, HeapQueue, HeapStr};
+use plurix::net::Address;
 use plurix::{ErrorKind, Incarnation, Station, Transaction, plain};
-use plurix_examples::{Join, Role, end_work, is_work_ended};
+use plurix_examples::Join;
+use rustix::process::{Signal, set_parent_process_death_signal};
 use serde_json::Value;
 
 /// Runs shell commands on several processes.
@@ -33,7 +35,7 @@ Examples:
   jobs                                    # eight jobs, of which one kills its worker
   jobs --workers 4 'make -C a' 'make -C b'
   jobs --file commands.txt --json         # one command a line; - is standard input
-  jobs --join unix:/tmp/plurix-XXXX/socket # one more worker, at the address that the first has named
+  jobs --join unix:/tmp/plurix-XXXX/heap/socket # one more worker, at the address that the first has named
 
 A command finds its number in $JOB and its attempt, from 1, in $ATTEMPT.
 
@@ -58,6 +60,8 @@ struct Arguments {
     join: Join,
 }
 
+/// The root that is set once no more jobs will come.
+const CLOSED: &str = "closed";
 /// What is kept of a job's output.
 const OUTPUT_LINES_MAX: usize = 5;
 const OUTPUT_BYTES_MAX: u64 = 2048;
@@ -121,24 +125,42 @@ struct Told {
 
 fn main() -> Result<ExitCode> {
     let arguments = Arguments::parse();
-    // What cannot be read is told before anything is started.
-    let commands = match &arguments.join.join {
-        Some(_) => Vec::new(),
-        None => commands(&arguments)?,
-    };
-    match arguments.join.begin(arguments.workers.into())? {
-        Role::Station(mut station) => {
-            work(&mut station)?;
-            Ok(ExitCode::SUCCESS)
-        }
-        Role::First(cluster) => {
-            let mut station = cluster.observe()?;
-            let board = submit(&mut station, &commands, arguments.attempts)?;
-            let told = wait(&mut station, board, commands.len())?;
-            end_work(&mut station)?;
-            drop(station);
-            cluster.finish()?;
-            tell(&told, arguments.json)
+    if arguments.join.join.is_some() {
+        set_parent_process_death_signal(Some(Signal::KILL))?;
+        work(&mut arguments.join.open()?.station()?)?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let commands = commands(&arguments)?;
+    let heap = arguments.join.open()?;
+    let mut station = heap.station()?;
+    let board = submit(&mut station, &commands, arguments.attempts)?;
+    let supervisors = (0..arguments.workers).map(|_| {
+        let (address, interrupt) = (heap.address.clone(), station.interrupt_handle());
+        std::thread::spawn(move || supervise(&address).inspect_err(|_| interrupt.interrupt()))
+    });
+    let supervisors: Vec<_> = supervisors.collect();
+    let told = wait(&mut station, board, commands.len());
+    heap.station()?.transaction(|tx| {
+        let closed = tx.alloc(1u64)?;
+        tx.set_root(CLOSED, closed)
+    })?;
+    for supervisor in supervisors {
+        supervisor.join().expect("a supervisor does not panic")?;
+    }
+    tell(&told?, arguments.json)
+}
+
+/// Runs a worker process, and another one whenever it is killed, until one exits.
+fn supervise(address: &Address) -> Result<()> {
+    loop {
+        let status = Command::new(std::env::current_exe()?)
+            .args(["--join", &address.to_string()])
+            .status()
+            .context("cannot start a worker process")?;
+        match status.code() {
+            Some(0) => return Ok(()),
+            Some(_) => bail!("a worker failed: {status}"),
+            None => eprintln!("a worker was killed; another takes its place"),
         }
     }
 }
@@ -187,7 +209,7 @@ impl Board {
 
     /// Takes a job, or waits a while for one, or for the end of all.
     fn take(self, tx: &mut Transaction<'_>) -> plurix::Result<Next> {
-        if is_work_ended(tx)? {
+        if tx.find_root::<u64>(CLOSED)?.is_some() {
             return Ok(Next::End);
         }
         let Some(number) = self.waiting.pop_wait_for(tx, LOOK_AGAIN)? else {

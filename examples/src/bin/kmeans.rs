@@ -1,22 +1,21 @@
-//! k-means: each round, activities assign parts of the points to the nearest centroids and add them up;
-//! the first process moves the centroids. Parts are the same however many stations there are, and sums
-//! are folded in their order, so that the result has the same bits as that of one thread.
+//! k-means clustering. In each phase the workers assign fixed chunks of the points to the nearest
+//! centroids and sum them. The sums are combined in chunk order, so the result is bit-identical for
+//! any number of workers.
 
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use plurix::activity::{Activity, Done, Work};
-use plurix::{Ptr, Station, plain};
-use plurix_examples::{Join, Role, store, wait_for_all, work_until_done};
+use plurix::plain;
+use plurix::team::{self, Program, Region, Setup, Turn, Worker};
 
-/// Finds clusters of points, on several processes.
+/// Finds clusters of points.
 #[derive(Parser)]
 #[command(after_help = "\
 Examples:
-  kmeans                                  # random points, three stations
-  kmeans --points data.csv --stations 2   # two columns, one point a line
-  kmeans --count 1000000 --seed 7         # kill -9 a station meanwhile")]
+  kmeans                     # random points
+  kmeans --points data.csv   # two columns, one point per line
+  plurix run --stations 3 --kill 2@1s ./kmeans --count 1000000 --rounds 500")]
 struct Arguments {
     /// A file of points, x,y a line; without it points are made
     #[arg(long, value_name = "CSV")]
@@ -30,11 +29,6 @@ struct Arguments {
     /// Rounds
     #[arg(long, default_value_t = 20)]
     rounds: usize,
-    /// Station processes to start
-    #[arg(long, default_value_t = 3)]
-    stations: usize,
-    #[command(flatten)]
-    join: Join,
 }
 
 type Point = [f64; 2];
@@ -45,76 +39,66 @@ type Centroids = [Point; K];
 type Sums = [[f64; 3]; K];
 const PARTS: usize = 16;
 
-/// Adds up one part of the points.
-struct Assign;
+#[derive(Debug)]
+struct KMeans {
+    points: Vec<Point>,
+    rounds: usize,
+}
 
+/// The sums of one chunk, and the centroids that they were computed for.
 #[plain]
-struct Part {
-    points: Ptr<[Point]>,
+struct Chunk {
+    sums: Sums,
     centroids: Centroids,
 }
 
-impl Activity for Assign {
-    const NAME: &'static str = "assign";
-    type Argument = Part;
-    type Output = Sums;
+impl Program for KMeans {
+    /// The chunks of even rounds, and those of odd rounds.
+    type Data = [Region<Chunk>; 2];
+    type Output = Centroids;
 
-    fn run(work: Work<'_, Self>, part: Part) -> plurix::Result<Done<Self>> {
-        // The sums and the end of the activity are in the heap together, whoever dies.
-        work.complete(|tx| Ok(assign(tx.get(part.points)?, &part.centroids)))
+    fn setup(&self, setup: &mut Setup<'_, '_>) -> plurix::Result<Self::Data> {
+        Ok([setup.region(PARTS)?, setup.region(PARTS)?])
+    }
+
+    fn phase(
+        &self,
+        worker: &mut Worker<'_>,
+        chunks: &Self::Data,
+        phase: u64,
+    ) -> plurix::Result<Turn<Centroids>> {
+        let round = phase as usize;
+        let centroids = if round == 0 {
+            first(&self.points)
+        } else {
+            let previous = worker.read(chunks[(round - 1) % 2], 0..PARTS)?;
+            let sums: Vec<Sums> = previous.iter().map(|chunk| chunk.sums).collect();
+            moved(&sums, &previous[0].centroids)
+        };
+        if round == self.rounds {
+            return Ok(Turn::Done(centroids));
+        }
+        let ranges: Vec<_> = parts(self.points.len()).collect();
+        for index in worker.part(PARTS) {
+            let sums = assign(&self.points[ranges[index].clone()], &centroids);
+            worker.write_from(chunks[round % 2], index, &[Chunk { sums, centroids }])?;
+        }
+        Ok(Turn::Next)
     }
 }
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    // What cannot be read is told before anything is started.
-    let points = match &arguments.join.join {
-        Some(_) => Vec::new(),
-        None => read_or_make(&arguments)?,
-    };
-    ensure!(
-        arguments.join.join.is_some() || points.len() >= K,
-        "{K} points are needed at least"
-    );
-    match arguments.join.begin(arguments.stations)? {
-        Role::Station(mut station) => {
-            station.register::<Assign>();
-            work_until_done(*station)
-        }
-        Role::First(cluster) => {
-            let mut station = cluster.observe()?;
-            let found = shared(&mut station, &points, arguments.rounds)?;
-            plurix_examples::end_work(&mut station)?;
-            drop(station);
-            cluster.finish()?;
-            for [x, y] in found {
-                println!("centroid {x:9.4} {y:9.4}");
-            }
-            ensure!(
-                found == alone(&points, arguments.rounds),
-                "one thread finds others"
-            );
-            println!("the same, bit by bit, as one thread finds");
-            Ok(())
-        }
+    let (points, rounds) = (read_or_make(&arguments)?, arguments.rounds);
+    ensure!(points.len() >= K, "at least {K} points are needed");
+    let done = team::launch(KMeans { points, rounds })?;
+    for [x, y] in done.output {
+        println!("centroid {x:9.4} {y:9.4}");
     }
-}
-
-/// The algorithm on the heap: spawn a round, wait for it, move the centroids.
-fn shared(station: &mut Station, points: &[Point], rounds: usize) -> plurix::Result<Centroids> {
-    let heap = store(station, points)?;
-    let mut centroids = first(points);
-    for _ in 0..rounds {
-        let spawned = station.transaction(|tx| {
-            let parts = parts(points.len()).map(|range| {
-                let points = heap.range(range).expect("a part is in the whole");
-                tx.spawn::<Assign>(Part { points, centroids })
-            });
-            parts.collect::<plurix::Result<Vec<_>>>()
-        })?;
-        centroids = moved(&wait_for_all(station, &spawned)?, &centroids);
-    }
-    Ok(centroids)
+    let expected = alone(&done.program.points, rounds);
+    ensure!(done.output == expected, "one thread finds other centroids");
+    println!("the same, bit by bit, as one thread finds");
+    Ok(())
 }
 
 /// The reference: the same on one thread, without a heap.

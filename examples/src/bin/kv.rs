@@ -7,14 +7,14 @@ use anyhow::Result;
 use clap::Parser;
 use plurix::Station;
 use plurix::collections::{HeapBTreeMap, HeapStr};
-use plurix_examples::{Join, Role};
+use plurix_examples::Join;
 
 /// A key-value shell on a shared heap; the map lives as long as the first shell.
 #[derive(Parser)]
 #[command(after_help = "\
 Examples:
   kv                                       # the first shell, which says how others join
-  kv --join unix:/tmp/plurix-XXXX/socket   # another one, on the same map
+  kv --join unix:/tmp/plurix-XXXX/heap/socket # another one, on the same map
   printf 'set a 1\\nlist\\n' | kv            # commands from a file or another program")]
 struct Arguments {
     #[command(flatten)]
@@ -27,10 +27,8 @@ type Map = HeapBTreeMap<HeapStr, HeapStr>;
 const HELP: &str = "set KEY VALUE | get KEY | del KEY | list [PREFIX] | watch KEY | quit";
 
 fn main() -> Result<()> {
-    match Arguments::parse().join.begin(1)? {
-        Role::Station(station) => shell(*station),
-        Role::First(cluster) => cluster.finish(),
-    }
+    let heap = Arguments::parse().join.open()?;
+    shell(heap.station()?)
 }
 
 /// Reads commands and replies to them, line by line.

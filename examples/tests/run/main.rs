@@ -1,4 +1,4 @@
-//! Each example as a user runs it, over processes; one of which is killed meanwhile.
+//! Runs each example as a user does.
 
 #![allow(
     clippy::unwrap_used,
@@ -8,10 +8,8 @@
 mod jobs;
 mod pagerank;
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::Write;
 use std::process::{Child, Command, Stdio};
-
-use rustix::process::{Pid, Signal, kill_process};
 
 fn start(program: &str, arguments: &[&str]) -> Child {
     let mut command = Command::new(program);
@@ -43,24 +41,23 @@ fn output(program: &str, arguments: &[&str], input: &str) -> String {
     said
 }
 
-/// The output of a program that succeeds although one of its stations is killed.
-fn output_with_a_death(program: &str, arguments: &[&str]) -> String {
-    let mut child = start(program, arguments);
-    let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
-    let process = lines.find_map(|line| {
-        let line = line.unwrap();
-        let id = line.strip_prefix("station 1 is process ");
-        id.map(|id| id.parse().unwrap())
+/// The output of a team program, which must be the same with one worker and with three.
+fn output_of_team(program: &str, arguments: &[&str]) -> String {
+    let [one, three] = ["1", "3"].map(|workers| {
+        let mut command = Command::new(program);
+        let command = command.args(arguments).env("PLURIX_WORKERS", workers);
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
     });
-    kill_process(Pid::from_raw(process.unwrap()).unwrap(), Signal::KILL).unwrap();
-    let told: Vec<String> = lines.map(Result::unwrap).collect();
-    let mut said = String::new();
-    let mut stdout = child.stdout.take().unwrap();
-    stdout.read_to_string(&mut said).unwrap();
-    assert!(child.wait().unwrap().success(), "{told:?}");
-    let was_killed = told.iter().any(|line| line.contains("was killed"));
-    assert!(was_killed, "{told:?}");
-    said
+    assert_eq!(one, three);
+    one
+}
+
+#[test]
+fn life_counts_the_cells_of_the_last_generation() {
+    let output = output_of_team(env!("CARGO_BIN_EXE_life"), &["32", "25"]);
+    assert_eq!(output, "120 cells are alive after 25 generations\n");
 }
 
 #[test]
@@ -83,16 +80,16 @@ fn a_chat_shows_what_was_said_in_order() {
 }
 
 #[test]
-fn kmeans_finds_what_one_thread_finds_though_a_station_is_killed() {
-    let arguments = ["--count", "50000", "--stations", "2"];
-    let said = output_with_a_death(env!("CARGO_BIN_EXE_kmeans"), &arguments);
+fn kmeans_finds_what_one_thread_finds() {
+    let arguments = ["--count", "50000"];
+    let said = output_of_team(env!("CARGO_BIN_EXE_kmeans"), &arguments);
     assert!(said.contains("the same, bit by bit"), "{said}");
 }
 
 #[test]
-fn the_longest_sequence_is_found_though_a_station_is_killed() {
+fn the_longest_sequence_is_found() {
     let arguments = ["--below", "2000000"];
-    let said = output_with_a_death(env!("CARGO_BIN_EXE_collatz"), &arguments);
+    let said = output_of_team(env!("CARGO_BIN_EXE_collatz"), &arguments);
     assert_eq!(said, "1723519 takes 556 steps, the most below 2000000\n");
 }
 
@@ -104,7 +101,7 @@ fn kmeans_reads_points_from_a_file_and_names_a_bad_line() {
         .map(|i| format!("{}.5, -{}\n", i / 10 * 100, i / 10))
         .collect();
     std::fs::write(&path, &points).unwrap();
-    let arguments = ["--points", path.to_str().unwrap(), "--stations", "1"];
+    let arguments = ["--points", path.to_str().unwrap()];
     let said = output(env!("CARGO_BIN_EXE_kmeans"), &arguments, "");
     let found: Vec<Vec<f64>> = said
         .lines()
@@ -121,5 +118,4 @@ fn kmeans_reads_points_from_a_file_and_names_a_bad_line() {
     let (code, _, told) = run(env!("CARGO_BIN_EXE_kmeans"), &arguments, "");
     assert_eq!(code, Some(1));
     assert!(told.contains("points.csv:51: two numbers"), "{told}");
-    assert!(!told.contains("is process"), "{told}");
 }

@@ -79,7 +79,7 @@ fn nodes_without_links_give_their_rank_to_all() {
     let graph = "# from to\n7\t100\n7 8\n8 100\n8 7\n2 7\n";
     std::fs::write(&path, graph).unwrap();
     let path = path.to_str().unwrap();
-    let (code, said, told) = pagerank(&[path, "--json", "--tolerance", "1e-12", "--stations", "1"]);
+    let (code, said, told) = pagerank(&[path, "--json", "--tolerance", "1e-12"]);
     assert_eq!(code, Some(0), "{told}");
     assert_near(&ranks(&said), &plain(graph, false));
 }
@@ -92,7 +92,6 @@ fn a_bad_line_is_named_before_anything_is_started() {
         std::fs::write(&path, format!("# a comment\n1 2\n{line}\n")).unwrap();
         let (code, _, told) = pagerank(&[path.to_str().unwrap()]);
         assert_eq!(code, Some(1));
-        assert!(!told.contains("is process"), "{told}");
         assert!(told.contains("graph.txt:3: two numbers"), "{told}");
     }
     let (code, ..) = pagerank(&[KARATE, "--damping", "1.5"]);
@@ -100,7 +99,7 @@ fn a_bad_line_is_named_before_anything_is_started() {
 }
 
 #[test]
-fn a_killed_station_does_not_change_a_bit() {
+fn the_number_of_workers_does_not_change_a_bit() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("graph.txt");
     let mut graph = String::new();
@@ -109,9 +108,5 @@ fn a_killed_station_does_not_change_a_bit() {
     }
     std::fs::write(&path, graph).unwrap();
     let arguments = [path.to_str().unwrap(), "--json", "--iterations", "40"];
-    let (code, expected, told) = pagerank(&[&arguments[..], &["--stations", "1"]].concat());
-    assert_eq!(code, Some(0), "{told}");
-
-    let arguments = [&arguments[..], &["--stations", "2"]].concat();
-    assert_eq!(super::output_with_a_death(PROGRAM, &arguments), expected);
+    super::output_of_team(PROGRAM, &arguments);
 }

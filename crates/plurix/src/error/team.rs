@@ -44,6 +44,19 @@ pub enum TeamError {
          plurix::team::remove (TeamOptions::fingerprint defines what is compared)"
     )]
     Changed(String),
+    /// The processes of a job passed different programs to [`launch`](crate::team::launch()).
+    #[error(
+        "the processes of this job passed different values to launch; the Debug output of the \
+         program must be the same on every host and after every restart, so check for an input \
+         file that differs or has changed, a random seed, a clock or a HashMap"
+    )]
+    InputDiffers,
+    /// [`launch`](crate::team::launch()) cannot run in this process, for the given reason.
+    #[error("cannot launch the team: {0}")]
+    Launch(String),
+    /// A job has printed more than this many MiB.
+    #[error("the job has printed more than {0} MiB; write large results to a file")]
+    TooMuchOutput(u64),
     /// Somebody did not come.
     #[error("{0} of the team has not come; are all its stations started?")]
     Absent(Rank),

@@ -551,7 +551,7 @@ impl Driver {
     }
 
     /// What own commits have changed may be here alone: waits until the page server has it.
-    fn bring_changes_back(&mut self) {
+    pub(crate) fn bring_changes_back(&mut self) {
         let begin = self.host.now();
         while self.machine.owes_changes()
             && self.connection.is_some()

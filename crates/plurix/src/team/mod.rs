@@ -53,7 +53,10 @@ mod engine;
 mod fingerprint;
 mod form;
 mod gate;
+#[doc(hidden)]
+pub mod job;
 mod keeper;
+mod launch;
 mod lifecycle;
 mod logging;
 mod membership;
@@ -91,6 +94,7 @@ use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 pub use engine::Counts;
+pub use launch::{Finished, launch};
 pub use lifecycle::remove;
 use record::REGIONS_MAX;
 pub use recovery_line::LineOptions;

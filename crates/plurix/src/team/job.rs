@@ -1,0 +1,254 @@
+//! The contract between a Rust program that calls [`launch`](super::launch()) and the station that
+//! runs it as a job. It is public for `plurix-programs`, and is not a stable API.
+//!
+//! ```text
+//!   station ── environment: address, keys, Settings ──► worker process
+//!           ◄── three memory files: stdout, stderr, and the reason for a restart
+//!
+//!   heap: State ── the session of each slot's process, and the output that has been published
+//! ```
+//!
+//! The process moves its output into the heap after each phase. The station stores whatever is
+//! left when the process exits, in the same transaction as the exit code.
+
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use plurix_wire::handshake::VERSION;
+use plurix_wire::message::peer::TEAM_MAX;
+use plurix_wire::{CheckpointStrategy, Incarnation};
+use zerocopy::FromZeros;
+
+use super::lifecycle::take_root;
+use super::{Consistency, LineOptions};
+use crate::collections::HeapVec;
+use crate::error::{OrCorrupt as _, Result};
+use crate::ptr::Ptr;
+use crate::transaction::Transaction;
+
+/// The environment variables that a station sets for a job's worker process.
+pub mod environment {
+    /// The address of the page servers.
+    pub const JOIN: &str = "PLURIX_JOIN";
+    /// The job's number.
+    pub const PROGRAM: &str = "PLURIX_PROGRAM";
+    /// The worker slot.
+    pub const SEAT: &str = "PLURIX_SEAT";
+    /// The process id of the station.
+    pub const PARENT: &str = "PLURIX_PARENT";
+    /// A file with the cluster's secret.
+    pub const SECRET: &str = "PLURIX_SECRET_FILE";
+    /// The directory with the machine's keys.
+    pub const KEYS: &str = "PLURIX_KEYS";
+    /// Set if connections to other machines need no keys.
+    pub const PLAIN: &str = "PLURIX_INSECURE_PLAIN";
+    /// Rust jobs only: the team's [`Settings`](super::Settings).
+    pub const TEAM: &str = "PLURIX_TEAM";
+    /// Rust jobs only: the file to which the process writes why it must be restarted.
+    pub const REASON: &str = "PLURIX_REASON_FILE";
+}
+
+/// Exit code of a worker process that has lost a peer or its session. It is restarted immediately.
+pub const LOST: i32 = 75;
+/// Exit code of a worker process that has reported an error which may be transient. It is restarted
+/// after a back-off, and the job fails with that error if it recurs.
+pub const RETRY: i32 = 76;
+/// Maximum output of a job while its team runs, and again afterwards, in bytes.
+pub const OUTPUT_BYTES_MAX: u64 = 256 << 20;
+
+/// Marks an executable that calls `launch`: a prefix, the protocol version, and a zero byte.
+pub(super) static MARK: [u8; 25] = {
+    assert!(VERSION >= 10 && VERSION < 100);
+    let mut mark = *b"plurix-rust-interface=00\0";
+    mark[22] += (VERSION / 10) as u8;
+    mark[23] += (VERSION % 10) as u8;
+    mark
+};
+
+/// How the processes of a job form their team.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Settings {
+    /// The team's name, which contains no spaces.
+    pub name: String,
+    /// Number of processes. Each runs one worker.
+    pub stations: u16,
+    /// Overrides the consistency model of all regions.
+    pub consistency: Option<Consistency>,
+    /// Whether processes on one host map the same memory.
+    pub common_memory: bool,
+    /// When the team takes checkpoints.
+    pub checkpoints: Option<LineOptions>,
+    /// Where the team publishes the number of finished phases.
+    pub progress: Ptr<u64>,
+}
+
+impl fmt::Display for Settings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let model = self
+            .consistency
+            .map_or("-".into(), |model| model.to_string());
+        let every_ns = self.checkpoints.map_or(0, |it| it.every.as_nanos().max(1));
+        let is_blocking = self.checkpoints.is_some_and(LineOptions::is_blocking);
+        write!(
+            f,
+            "{} {} {model} {} {every_ns} {is_blocking} {}",
+            self.name,
+            self.stations,
+            self.common_memory,
+            self.progress.offset()
+        )
+    }
+}
+
+impl FromStr for Settings {
+    type Err = Box<dyn std::error::Error>;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let words: Vec<&str> = text.split(' ').collect();
+        let [name, stations, model, common, every_ns, blocking, progress] = words[..] else {
+            return Err("expected seven fields".into());
+        };
+        let strategy = if blocking.parse()? {
+            CheckpointStrategy::Blocking
+        } else {
+            CheckpointStrategy::NonBlocking
+        };
+        let every = Duration::from_nanos(every_ns.parse()?);
+        Ok(Self {
+            name: name.to_owned(),
+            stations: stations.parse()?,
+            consistency: (model != "-").then(|| model.parse()).transpose()?,
+            common_memory: common.parse()?,
+            checkpoints: (!every.is_zero()).then(|| LineOptions::every(every).strategy(strategy)),
+            progress: Ptr::at(progress.parse()?),
+        })
+    }
+}
+
+/// The worker process that last registered for a slot.
+#[plurix::plain]
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Session {
+    /// Its process id on its host; zero for none.
+    pub pid: u64,
+    /// Its membership in the cluster.
+    pub incarnation: u64,
+}
+
+impl Session {
+    /// Whether the process is still a member of the cluster.
+    #[must_use]
+    pub fn is_alive(self, tx: &Transaction<'_>) -> bool {
+        self.incarnation != 0 && tx.is_alive(Incarnation(self.incarnation))
+    }
+}
+
+/// Bytes that a process wrote to one stream.
+#[plurix::plain]
+pub struct Chunk {
+    /// 0 for standard output, 1 for standard error.
+    pub stream: u64,
+    /// The output.
+    pub bytes: Ptr<[u8]>,
+}
+
+/// What the heap holds for a Rust job.
+#[plurix::plain]
+pub struct State {
+    /// By worker slot.
+    pub sessions: [Session; TEAM_MAX as usize],
+    /// The published output, in order. Chunks are only appended.
+    pub chunks: HeapVec<Chunk>,
+    /// Total size of the chunks, in bytes.
+    pub(super) bytes: u64,
+    /// How far the output of each worker has been published. The last entry is for the output
+    /// before the call of `launch`.
+    pub(super) published: [Position; TEAM_MAX as usize + 1],
+}
+
+/// A position in the output of one worker.
+#[plurix::plain]
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub struct Position {
+    pub(super) phase: u64,
+    pub(super) stream: u64,
+    pub(super) offset: u64,
+}
+
+impl State {
+    fn root(job: u64) -> String {
+        format!("program/{job}/rust")
+    }
+
+    /// Creates the state of a job that is being submitted.
+    pub fn create(tx: &mut Transaction<'_>, job: u64) -> Result<()> {
+        let mut state = Self::new_zeroed();
+        state.chunks = HeapVec::create(tx)?;
+        let state = tx.alloc(state)?;
+        tx.set_root(&Self::root(job), state)
+    }
+
+    /// The state of a job, or `None` if it is not a Rust job or has been removed.
+    pub fn find(tx: &Transaction<'_>, job: u64) -> Result<Option<Ptr<Self>>> {
+        tx.find_root(&Self::root(job))
+    }
+
+    /// Sets the session of a slot. Returns `false` if the job has no state.
+    pub fn set_session(
+        tx: &mut Transaction<'_>,
+        job: u64,
+        slot: usize,
+        session: Session,
+    ) -> Result<bool> {
+        let Some(state) = Self::find(tx, job)? else {
+            return Ok(false);
+        };
+        *tx.get_mut(state)?
+            .sessions
+            .get_mut(slot)
+            .or_corrupt("job")? = session;
+        Ok(true)
+    }
+
+    /// The session of a slot, or `None` if the job has no state.
+    pub fn session(tx: &Transaction<'_>, job: u64, slot: usize) -> Result<Option<Session>> {
+        let Some(state) = Self::find(tx, job)? else {
+            return Ok(None);
+        };
+        Ok(tx.get(state)?.sessions.get(slot).copied())
+    }
+
+    /// Frees the state and the published output of a job, if it has any.
+    pub fn remove(tx: &mut Transaction<'_>, job: u64) -> Result<()> {
+        let Some(state) = take_root::<Self>(tx, &Self::root(job))? else {
+            return Ok(());
+        };
+        for chunk in state.chunks.to_vec(tx)? {
+            tx.free(chunk.bytes)?;
+        }
+        state.chunks.destroy(tx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_survive_the_environment() {
+        let blocking =
+            LineOptions::every(Duration::from_millis(5)).strategy(CheckpointStrategy::Blocking);
+        for consistency in Consistency::ALL.map(Some).into_iter().chain([None]) {
+            let settings = Settings {
+                name: "program-1-0".to_owned(),
+                stations: 3,
+                consistency,
+                common_memory: consistency.is_none(),
+                checkpoints: consistency.map(|_| blocking),
+                progress: Ptr::at(4096),
+            };
+            assert_eq!(settings.to_string().parse::<Settings>().unwrap(), settings);
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Wraps the user's program: publishes its output after each phase, and holds the team in its last
+//! phase while `main` uses the result.
+
+use std::fmt::Debug;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::process::Process;
+use crate::error::{Error, ErrorKind, Result};
+use crate::team::{Program, Setup, TeamError, Turn, Worker};
+
+/// A read that `main` asks worker 0 to perform.
+pub(super) type Request = Box<dyn FnOnce(&Worker<'_>) + Send>;
+
+/// What `main` receives from worker 0.
+type Outcome<P> = (
+    <P as Program>::Output,
+    <P as Program>::Data,
+    Sender<Request>,
+);
+
+/// Contributed to the final barrier, to tell it from any barrier of the program itself.
+const FINISHED: u64 = u64::from_le_bytes(*b"finished");
+
+pub(super) struct Adapter<P: Program> {
+    program: Arc<P>,
+    /// `None` if the workers are threads of this process.
+    process: Option<&'static Process>,
+    /// The result of worker 0, if it runs in this process and has finished.
+    result: Mutex<Option<(P::Output, P::Data)>>,
+    main: Sender<Outcome<P>>,
+}
+
+impl<P: Program + Debug + Send> Adapter<P> {
+    pub(super) fn new(
+        program: Arc<P>,
+        process: Option<&'static Process>,
+        main: Sender<Outcome<P>>,
+    ) -> Self {
+        Self {
+            program,
+            process,
+            result: Mutex::new(None),
+            main,
+        }
+    }
+
+    /// Runs this process's worker. Returns only with an error of the program.
+    pub(super) fn run_in(&self, process: &Process) -> Error {
+        let team = process.team_options().fingerprint_of(&self.program);
+        // Only a transactional team gets as far as `finish`. Its regions are in the heap, and its
+        // workers have nothing left to do, even if worker 0 must run its last phase again.
+        let ended = process.station().run_team_to(&team, self, |_, _| {
+            drop(self.hand_over());
+            loop {
+                std::thread::park();
+            }
+        });
+        let error = process.check(ended).expect_err("the team never ends");
+        match error.kind() {
+            ErrorKind::Team(why) if matches!(**why, TeamError::Changed(_)) => {
+                TeamError::InputDiffers.into()
+            }
+            _ => error,
+        }
+    }
+
+    /// Sends the result to `main`, if this process has it. Returns the requests that `main` makes.
+    fn hand_over(&self) -> Receiver<Request> {
+        let (requests, received) = channel();
+        let mut result = self.result.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((output, data)) = result.take() {
+            // `main` waits for this message.
+            let _ = self.main.send((output, data, requests));
+        }
+        received
+    }
+
+    /// Waits until all workers have finished, and then lets worker 0 serve the reads of `main`.
+    fn finish(&self, worker: &mut Worker<'_>) -> Result<()> {
+        let (slot, incarnation) = self.process.map_or((0, 0), Process::identity);
+        let all = worker.gather([FINISHED, slot, incarnation])?;
+        if all.iter().any(|[word, ..]| *word != FINISHED) {
+            return Err(TeamError::Disagreement.into());
+        }
+        if let Some(process) = self.process {
+            // The second barrier keeps worker 0 from exiting before the others tolerate that.
+            if worker.index() > 0 {
+                process.tolerate_failures();
+                // If this fails, worker 0 notices the failure too, or does not need this worker.
+                let _ = worker.barrier();
+                let [_, slot, incarnation] = all[0];
+                process.restart_with(slot as usize, incarnation);
+            }
+            process.check(worker.barrier())?;
+            process.tolerate_failures();
+        }
+        if worker.index() == 0 {
+            self.hand_over().iter().for_each(|read| read(worker));
+            while self.process.is_some() {
+                std::thread::park();
+            }
+        }
+        Ok(())
+    }
+}
+
+impl<P: Program + Debug + Send> Program for Adapter<P> {
+    type Data = P::Data;
+    type Output = ();
+
+    fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<P::Data> {
+        let data = self.program.setup(setup);
+        match self.process {
+            Some(process) => process.end_setup(data),
+            None => data,
+        }
+    }
+
+    fn phase(&self, worker: &mut Worker<'_>, data: &P::Data, phase: u64) -> Result<Turn<()>> {
+        let mut turn = self.program.phase(worker, data, phase);
+        if let Some(process) = self.process {
+            turn = process.end_phase(worker.index(), phase, turn);
+        }
+        let Turn::Done(output) = turn? else {
+            return Ok(Turn::Next);
+        };
+        if worker.index() == 0 {
+            *self.result.lock().unwrap_or_else(PoisonError::into_inner) = Some((output, *data));
+        }
+        if !self.process.is_some_and(Process::is_transactional) {
+            self.finish(worker)?;
+        }
+        Ok(Turn::Done(()))
+    }
+}

@@ -1,0 +1,312 @@
+//! The worker process of a Rust job: its sessions, and how it reacts to failures.
+//!
+//! | event | reaction |
+//! |---|---|
+//! | a peer or the session is lost | exit with [`LOST`]; the station restarts the process |
+//! | this host cannot take part | exit with [`RETRY`]; the job fails if that recurs |
+//! | the program returns an error or panics | pass it to `main`, whose exit code ends the job |
+//! | a peer is lost after the last phase | restart only if the result is still needed |
+//!
+//! The process exits rather than rolling back in place, so that the program never computes or
+//! prints with the invalid memory of a failed team.
+
+use std::env::{var, var_os};
+use std::error::Error as StdError;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use plurix_net::{Address, Credentials, Secret};
+use plurix_protocol::team::Error as ProtocolError;
+use plurix_wire::message::peer::TEAM_MAX;
+use rustix::process::{Signal, getppid, set_parent_process_death_signal};
+
+use super::console::Console;
+use crate::error::{Error, ErrorKind, Result, SessionRefusal, is_of_station};
+use crate::plain::Plain;
+use crate::ptr::Ptr;
+use crate::session::Options;
+use crate::station::Station;
+use crate::team::job::{LOST, RETRY, Session, Settings, State, environment};
+use crate::team::{Consistency, TeamError, TeamOptions};
+
+/// Worker processes use station numbers from here on, one for each job and slot.
+const FIRST_STATION: u32 = 1 << 30;
+/// Maximum wait for the predecessor's station number to become free.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum wait for the other workers. The job's clients report the wait much earlier.
+const TEAM_TIMEOUT: Duration = Duration::from_secs(600);
+/// Upper bound of the interval at which a waiting process checks its condition again.
+const POLL_PERIOD: Duration = Duration::from_millis(50);
+/// The writer of the output that all processes produce alike: before the call, and in setup.
+const STARTUP: usize = TEAM_MAX as usize;
+
+/// Why the team has failed. Its memory is invalid from then on.
+static FAILURE: OnceLock<TeamError> = OnceLock::new();
+/// Set after the last phase, when a failure matters only to a process that still reads.
+static TOLERATES_FAILURES: AtomicBool = AtomicBool::new(false);
+
+pub(super) struct Process {
+    job: u64,
+    slot: usize,
+    incarnation: u64,
+    settings: Settings,
+    console: Console,
+    /// The session that runs the team.
+    station: Mutex<Station>,
+    /// A second session, for the transactions that are needed while the team runs.
+    side: Mutex<Station>,
+}
+
+/// What the station passes in the environment.
+struct Environment {
+    address: Address,
+    credentials: Credentials,
+    job: u64,
+    slot: usize,
+    parent: i32,
+    settings: Settings,
+}
+
+impl Environment {
+    fn read() -> Result<Self, Box<dyn StdError>> {
+        let mut credentials = match var_os(environment::KEYS) {
+            Some(keys) => Credentials::from_dir(Path::new(&keys))?,
+            None => Credentials::default(),
+        };
+        if let Some(secret) = var_os(environment::SECRET) {
+            credentials.secret = Some(Secret::from_file(Path::new(&secret))?);
+        }
+        credentials.insecure_plain = var_os(environment::PLAIN).is_some();
+        Ok(Self {
+            address: var(environment::JOIN)?.parse()?,
+            credentials,
+            job: var(environment::PROGRAM)?.parse()?,
+            slot: var(environment::SEAT)?.parse()?,
+            parent: var(environment::PARENT)?.parse()?,
+            settings: var(environment::TEAM)?.parse()?,
+        })
+    }
+
+    /// Joins the cluster. The predecessor may still hold station `number` for a moment.
+    fn join(&self, number: Option<u32>) -> Result<Station> {
+        let options = Options {
+            station: number,
+            observer: true,
+            credentials: self.credentials.clone(),
+            ..Options::default()
+        };
+        let start = Instant::now();
+        loop {
+            let joined = Station::join(&self.address, options.clone());
+            let is_taken = matches!(
+                joined.as_ref().map_err(Error::kind),
+                Err(ErrorKind::Refused(SessionRefusal::StationTaken(_)))
+            );
+            if !is_taken || start.elapsed() > JOIN_TIMEOUT {
+                return joined;
+            }
+            std::thread::sleep((start.elapsed() / 8).min(POLL_PERIOD));
+        }
+    }
+}
+
+impl Process {
+    /// Joins the job that this process was started for. Returns `None` if it was started directly.
+    pub(super) fn start() -> Result<Option<&'static Self>> {
+        static PROCESS: OnceLock<Process> = OnceLock::new();
+        let refused = |why: &str| Err(TeamError::Launch(why.to_owned()).into());
+        if var_os(environment::TEAM).is_none() {
+            return Ok(None);
+        }
+        if PROCESS.get().is_some() {
+            return refused("a job can call launch only once; combine the programs into one");
+        }
+        let found = match Environment::read() {
+            Ok(found) => found,
+            Err(error) => return refused(&format!("invalid PLURIX_* environment: {error}")),
+        };
+        set_parent_process_death_signal(Some(Signal::KILL)).map_err(ErrorKind::system)?;
+        if getppid().map(|parent| parent.as_raw_nonzero().get()) != Some(found.parent) {
+            return refused("this process was not started by the station that runs its job");
+        }
+        let process = restart_on_failure(Self::join(found))?;
+        Ok(Some(PROCESS.get_or_init(|| process)))
+    }
+
+    fn join(found: Environment) -> Result<Self> {
+        let (job, slot) = (found.job, found.slot);
+        let number = FIRST_STATION + (job as u32 % (1 << 23)) * 64 + slot as u32;
+        let (mut station, mut side) = (found.join(Some(number))?, found.join(None)?);
+        let session = Session {
+            pid: std::process::id().into(),
+            incarnation: station.incarnation().0,
+        };
+        station.latest()?;
+        if !station.transaction(|tx| State::set_session(tx, job, slot, session))? {
+            restart(LOST, "the job has been removed");
+        }
+        let console = Console::new(job)?;
+        console.publish(&mut side, STARTUP, 0)?;
+        Ok(Self {
+            job,
+            slot,
+            incarnation: session.incarnation,
+            settings: found.settings,
+            console,
+            station: Mutex::new(station),
+            side: Mutex::new(side),
+        })
+    }
+
+    pub(super) fn team_options(&self) -> TeamOptions {
+        let settings = &self.settings;
+        TeamOptions {
+            stations: settings.stations,
+            consistency: settings.consistency,
+            common_memory: settings.common_memory,
+            lines: settings.checkpoints,
+            progress: Some(settings.progress),
+            patience: TEAM_TIMEOUT,
+            on_failure: Some(on_team_failure),
+            // The launcher announces a resume.
+            announce_resume: false,
+            // The job removes its team.
+            retain: true,
+            ..TeamOptions::new(&settings.name)
+        }
+    }
+
+    pub(super) fn is_transactional(&self) -> bool {
+        self.settings.consistency == Some(Consistency::Transactional)
+    }
+
+    /// This process's slot and incarnation.
+    pub(super) fn identity(&self) -> (u64, u64) {
+        (self.slot as u64, self.incarnation)
+    }
+
+    pub(super) fn station(&self) -> MutexGuard<'_, Station> {
+        self.station.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn side(&self) -> MutexGuard<'_, Station> {
+        self.side.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns `result` if it is the program's own. Restarts the process if it is an error that a
+    /// restart may fix, or a value that may have been read from the memory of a failed team.
+    pub(super) fn check<T>(&self, result: Result<T>) -> Result<T> {
+        let has_finished = TOLERATES_FAILURES.load(Ordering::SeqCst);
+        match FAILURE.get() {
+            Some(why) if result.is_ok() || has_finished || restart_code(why).is_some() => {
+                restart(LOST, &why.to_string())
+            }
+            _ => restart_on_failure(result),
+        }
+    }
+
+    /// Publishes the output of the program's setup, which returned `result`.
+    pub(super) fn end_setup<T>(&self, result: Result<T>) -> Result<T> {
+        self.end_phase(STARTUP, 1, result)
+    }
+
+    /// Publishes the output of a phase that returned `result`. The output of a failed phase is left
+    /// for the station, which stores it with the exit code.
+    pub(super) fn end_phase<T>(&self, writer: usize, phase: u64, result: Result<T>) -> Result<T> {
+        if matches!(&result, Err(error) if matches!(error.kind(), ErrorKind::Restart)) {
+            self.check(self.console.discard())?;
+            return result;
+        }
+        let value = self.check(result)?;
+        self.check(self.console.publish(&mut self.side(), writer, phase))?;
+        Ok(value)
+    }
+
+    /// Reads `count` values of a transactional region.
+    pub(super) fn read_heap<T: Plain>(&self, offset: u64, count: usize) -> Result<Vec<T>> {
+        let mut station = self.side();
+        station.latest()?;
+        let mut values = Vec::with_capacity(count);
+        for part in station.read_in_parts(Ptr::<[T]>::slice_at(offset, count as u64)) {
+            values.extend(part?);
+        }
+        Ok(values)
+    }
+
+    /// From now on, a failure of the team does not by itself restart this process.
+    pub(super) fn tolerate_failures(&self) {
+        TOLERATES_FAILURES.store(true, Ordering::SeqCst);
+    }
+
+    /// Waits for the process in `slot` to be replaced, and then restarts this one. Normally that
+    /// process ends the job instead, and the station kills this one.
+    pub(super) fn restart_with(&self, slot: usize, incarnation: u64) -> ! {
+        let mut station = self.side();
+        loop {
+            let session = station.transaction(|tx| State::session(tx, self.job, slot));
+            match session {
+                Ok(Some(session)) if session.incarnation == incarnation => {}
+                Ok(_) => restart(LOST, "the process that had the result was lost"),
+                Err(error) => restart(LOST, &error.to_string()),
+            }
+            std::thread::sleep(POLL_PERIOD);
+            if let Err(error) = station.latest() {
+                restart(LOST, &error.to_string());
+            }
+        }
+    }
+}
+
+/// Called by the team's engine before it opens the memory of a failed team to the worker.
+fn on_team_failure(why: &TeamError) {
+    FAILURE.get_or_init(|| why.clone());
+    if let Some(code) = restart_code(why)
+        && !TOLERATES_FAILURES.load(Ordering::SeqCst)
+    {
+        restart(code, &why.to_string());
+    }
+}
+
+/// The exit code that asks for a restart after `why`, or `None` if the program is at fault.
+fn restart_code(why: &TeamError) -> Option<i32> {
+    use TeamError::{
+        Absent, BadLine, Connect, Full, LineForgotten, Listen, LongAddress, Memory, OutOfReach,
+        Over, Protocol, Reservation,
+    };
+    match why {
+        Reservation(_) | Memory(_) | Listen(_) | OutOfReach(_) | LongAddress(_) | Absent(_)
+        | BadLine(_) | LineForgotten(_) => Some(RETRY),
+        // The peer that gave up reports the cause, and ends the job.
+        Protocol(ProtocolError::GivenUp(_)) | Connect(_) | Full(_) | Over => Some(LOST),
+        _ => (why.is_loss() || is_of_station(&why.clone().into())).then_some(LOST),
+    }
+}
+
+fn restart_on_failure<T>(result: Result<T>) -> Result<T> {
+    let Err(error) = &result else { return result };
+    let code = match error.kind() {
+        ErrorKind::Team(why) => restart_code(why),
+        ErrorKind::Reservation { .. }
+        | ErrorKind::System(_)
+        | ErrorKind::LogFull
+        | ErrorKind::Connect(_)
+        | ErrorKind::Gone { .. } => Some(RETRY),
+        kind => is_of_station(kind).then_some(LOST),
+    };
+    match code {
+        Some(code) => restart(code, &error.to_string()),
+        None => result,
+    }
+}
+
+/// Exits, and asks the station for a restart. The station discards all unpublished output.
+fn restart(code: i32, reason: &str) -> ! {
+    // The file tells this exit from one of the program with the same code.
+    let written = var_os(environment::REASON).map(|path| std::fs::write(path, reason));
+    if !matches!(written, Some(Ok(()))) {
+        eprintln!("error: {reason}");
+    }
+    std::process::exit(code)
+}
