@@ -18,6 +18,9 @@ use crate::raytrace;
 
 /// A parallel program whose whole state lives in the heap.
 pub trait App: Send {
+    /// The name of the heap root that records a run. If it exists, `setup` resumes that run.
+    fn root(&self) -> &'static str;
+
     /// Puts the program's state into the heap and spawns its activities, in one transaction or so
     /// that it can be called again after a crash. If the heap holds a run already, it is continued.
     fn setup(&mut self, station: &mut Station) -> Result<(), AppError>;
@@ -175,6 +178,12 @@ pub enum AppError {
         /// The application.
         app: &'static str,
     },
+    /// The heap holds a job that was started with another input, which is described.
+    #[error(
+        "the heap holds a job that differs from this command in {0}; repeat the original command \
+         to resume it, or use a new --dir"
+    )]
+    OtherJob(String),
     /// The result was asked for too early.
     #[error("{app} is not finished; wait until its activities are done")]
     Unfinished {

@@ -47,6 +47,7 @@ mod command;
 pub mod fft;
 mod input;
 pub mod jacobi;
+mod job_inputs;
 mod local;
 pub mod lu;
 pub mod matmul;

@@ -1,4 +1,4 @@
-//! A program that brings its own executable, and is linked with Plurix: in C, most often. The heap holds it, stations run
+//! A program that brings its own executable, and is linked with Plurix, in C or in Rust. The heap holds it, stations run
 //! it, and what it prints is printed here.
 
 use std::ffi::OsString;
@@ -6,23 +6,26 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use plurix::team::{Consistency, LineOptions};
-use plurix::{Station, Transaction, plain};
+use plurix::{Ptr, Station, Transaction, plain};
 use plurix_programs::{
-    MODELS, Output, ProgramError, State, Stream, Submission, WaitReporter, find, poll, submit_and,
+    Language, MODELS, Output, ProgramError, State, Stream, Submission, WaitReporter,
+    check_executable, find, poll, submit_and,
 };
-use sha2::{Digest, Sha256};
 
 use crate::app::{App, AppError, Progress, Report};
-use crate::run::Fingerprint;
+use crate::job_inputs::Inputs;
 use crate::team::Places;
 
 const NAME: &str = "program";
+const DEFAULT_MEMORY_BYTES: u64 = 2 << 30;
 const EXAMPLES: &str = "\
 Examples:
   plurix run ./fft -m20 -p4 --stations 4
       options of plurix run may stand anywhere; all others are the program's, and so is all behind --
   plurix run ./barnes --stations 2 --kill 2@1s < input
-  plurix run ./ocean -n258 -p2 --model weak";
+  plurix run ./ocean -n258 -p2 --model weak
+  plurix run target/release/life 1024 2000 --stations 3
+      a Rust program that calls plurix::team::launch";
 
 /// Which program, and what it needs.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
@@ -47,14 +50,15 @@ pub struct Options {
 /// What a program needs beside its arguments.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 pub struct StartOptions {
-    /// What workers see of each other's stores to memory that is shared by its nature, that of G_MALLOC: tso, in order, as
-    /// threads on x86 do; weak, from a barrier or a lock to the next, which is faster; sequential, at once, for programs with
-    /// fences or locks of their own
-    #[arg(long, value_name = "MODEL", default_value_t = MODELS[1], value_parser = parse_model)]
-    pub model: Consistency,
-    /// The same for variables, and for what malloc gives
-    #[arg(long, value_name = "MODEL", default_value_t = MODELS[0], value_parser = parse_model)]
-    pub variables: Consistency,
+    /// Consistency model: weak, tso, sequential, or for Rust also transactional. For a Rust
+    /// program it applies to all regions [default: as the program chooses]. For a C program it
+    /// applies to G_MALLOC memory: tso orders stores as x86 does, weak is faster, and sequential
+    /// suits programs with their own fences or locks [default: tso]
+    #[arg(long, value_name = "MODEL")]
+    pub model: Option<Consistency>,
+    /// C only: the consistency model of global variables and malloc memory [default: weak]
+    #[arg(long, value_name = "MODEL")]
+    pub variables: Option<Consistency>,
     /// Workers on one machine send each other what they store, as if each had a machine of its own; else they have the same
     /// memory there
     #[arg(long)]
@@ -62,16 +66,9 @@ pub struct StartOptions {
     /// How many workers the program has, as processes [default: one for each station; more if it creates more]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     pub workers: Option<u16>,
-    /// The most memory that the program has: so much from malloc, and so much from G_MALLOC
-    #[arg(long, value_name = "SIZE", default_value = "2GiB", value_parser = parse_size)]
-    pub memory: u64,
-}
-
-fn parse_model(text: &str) -> Result<Consistency, String> {
-    match text.parse() {
-        Ok(Consistency::Transactional) | Err(_) => Err("say tso, weak or sequential".to_owned()),
-        Ok(model) => Ok(model),
-    }
+    /// C only: maximum memory from malloc, and again from G_MALLOC [default: 2GiB]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    pub memory: Option<u64>,
 }
 
 fn parse_size(text: &str) -> Result<u64, String> {
@@ -88,6 +85,23 @@ fn parse_size(text: &str) -> Result<u64, String> {
 }
 
 impl StartOptions {
+    /// Refuses options that a program in this language does not support.
+    fn check(&self, language: Language) -> Result<(), AppError> {
+        let is_transactional =
+            [self.model, self.variables].contains(&Some(Consistency::Transactional));
+        let text = match language {
+            Language::C if is_transactional => {
+                "a C program cannot use the transactional model; choose tso, weak or sequential"
+            }
+            Language::Rust if self.variables.is_some() || self.memory.is_some() => {
+                "--variables and --memory are for C programs; a Rust program allocates its regions \
+                 in setup"
+            }
+            _ => return Ok(()),
+        };
+        Err(AppError::Input(text.to_owned()))
+    }
+
     /// The program of this command, as it would run here.
     pub fn submission(
         &self,
@@ -98,6 +112,9 @@ impl StartOptions {
         let (path, arguments) = command
             .split_first()
             .ok_or_else(|| AppError::Input("name the program to run".to_owned()))?;
+        let bytes = std::fs::read(path).map_err(AppError::file(path))?;
+        let language = check_executable(path.as_ref(), &bytes).map_err(explain)?;
+        self.check(language)?;
         let directory = std::env::current_dir().map_err(AppError::file("."))?;
         Ok(Submission {
             path: PathBuf::from(path),
@@ -106,8 +123,12 @@ impl StartOptions {
             directory,
             input: crate::input::read_all().map_err(AppError::file("standard input"))?,
             workers: self.workers.unwrap_or(stations),
-            memory_bytes: self.memory,
-            models: [self.variables, self.model],
+            memory_bytes: self.memory.unwrap_or(DEFAULT_MEMORY_BYTES),
+            models: [
+                self.variables.unwrap_or(MODELS[0]),
+                self.model.unwrap_or(MODELS[1]),
+            ],
+            rust_model: self.model.filter(|_| language == Language::Rust),
             is_apart: self.apart,
             lines,
         })
@@ -117,13 +138,23 @@ impl StartOptions {
 /// The run, as the heap has it.
 #[plain]
 struct Record {
-    fingerprint: Fingerprint,
     number: u64,
+    /// Its [`Inputs`], in JSON.
+    inputs: Ptr<[u8]>,
+}
+
+fn store(tx: &mut Transaction<'_>, inputs: &Inputs) -> plurix::Result<Ptr<[u8]>> {
+    let json = serde_json::to_vec(inputs).map_err(|error| tx.abort(error))?;
+    tx.alloc_slice_from(&json)
 }
 
 /// The application.
 pub(crate) struct Guest {
     submission: Submission,
+    /// The inputs of this command.
+    inputs: Inputs,
+    /// The inputs as the heap records them.
+    stored: Inputs,
     number: u64,
     output: Output,
     waits: WaitReporter,
@@ -138,25 +169,16 @@ impl Guest {
             .start
             .submission(&options.command, stations, places.lines)?;
         let bytes = std::fs::read(&submission.path).map_err(AppError::file(&submission.path))?;
-        plurix_programs::check_executable(&submission.path, &bytes).map_err(explain)?;
+        let inputs = Inputs::of(&submission, &bytes);
         Ok(Self {
+            stored: inputs.clone(),
+            inputs,
             submission,
             number: 0,
             output: Output::of(0),
             waits: WaitReporter::default(),
             kept: options.keeps_output.then(String::new),
         })
-    }
-
-    fn fingerprint(&self) -> Fingerprint {
-        let Submission {
-            path,
-            arguments,
-            workers,
-            ..
-        } = &self.submission;
-        let text = format!("{path:?} {arguments:?} {workers}");
-        Sha256::digest(text.as_bytes()).into()
     }
 
     fn print(&mut self, station: &mut Station) -> Result<(), AppError> {
@@ -192,24 +214,38 @@ fn explain(error: ProgramError) -> AppError {
 }
 
 impl App for Guest {
+    fn root(&self) -> &'static str {
+        NAME
+    }
+
     fn setup(&mut self, station: &mut Station) -> Result<(), AppError> {
         station.latest()?;
         let found = station.transaction(|tx| {
-            let found = tx.find_root::<Record>(NAME)?;
-            found.map(|record| Ok(*tx.get(record)?)).transpose()
+            let Some(record) = tx.find_root::<Record>(NAME)? else {
+                return Ok(None);
+            };
+            let record = tx.get(record)?;
+            let inputs = serde_json::from_slice::<Inputs>(tx.get(record.inputs)?);
+            Ok(Some((
+                record.number,
+                inputs.map_err(|error| tx.abort(error))?,
+            )))
         })?;
-        let fingerprint = self.fingerprint();
         self.number = match found {
-            Some(record) if record.fingerprint != fingerprint => {
-                return Err(AppError::OtherRun { app: NAME });
+            Some((number, original)) => {
+                let job = find(station, number).map_err(explain)?;
+                let ended = (job.state != State::Running).then(|| job.submitted + job.lasted);
+                if let Some(input) = self.inputs.difference(&original, ended) {
+                    return Err(AppError::OtherJob(input));
+                }
+                self.stored = original;
+                number
             }
-            Some(record) => record.number,
             None => {
+                self.stored = self.inputs.clone();
                 let note = |tx: &mut Transaction<'_>, number| {
-                    let record = tx.alloc(Record {
-                        fingerprint,
-                        number,
-                    })?;
+                    let inputs = store(tx, &self.stored)?;
+                    let record = tx.alloc(Record { number, inputs })?;
                     tx.set_root(NAME, record)
                 };
                 submit_and(station, &self.submission, note).map_err(explain)?
@@ -225,6 +261,13 @@ impl App for Guest {
     fn progress(&mut self, station: &mut Station) -> Result<Progress, AppError> {
         self.print(station)?;
         let program = poll(station, self.number).map_err(explain)?;
+        if self.inputs.forget_outputs(&mut self.stored) {
+            station.transaction(|tx| {
+                let (record, inputs) = (tx.root::<Record>(NAME)?, store(tx, &self.stored)?);
+                let old = std::mem::replace(&mut tx.get_mut(record)?.inputs, inputs);
+                tx.free(old)
+            })?;
+        }
         if let Some(report) = self.waits.report(self.number, program.waiting.as_deref()) {
             let _ = writeln!(io::stderr().lock(), "{report}");
         }
@@ -233,7 +276,10 @@ impl App for Guest {
         Ok(Progress {
             done,
             total: lines + 1,
-            unit: "recovery lines and the end",
+            unit: match program.language {
+                Language::C => "recovery lines and the end",
+                Language::Rust => "phases and the end",
+            },
         })
     }
 
@@ -244,11 +290,15 @@ impl App for Guest {
         if let Some(failure) = &program.failure {
             let _ = writeln!(io::stderr().lock(), "{failure}");
         }
+        let unit = match program.language {
+            Language::C => "recovery lines",
+            Language::Rust => "phases",
+        };
         let mut report = Report::new(true)
             .with("exit code", program.exit_code)
             .with("state", program.state.name())
             .with("workers", program.seats)
-            .with("recovery lines", program.lines)
+            .with(unit, program.lines)
             .with("program seconds", program.lasted.as_secs_f64());
         report.exit_code = Some(program.exit_code);
         Ok(match self.kept.take() {

@@ -38,7 +38,8 @@ pub enum ProgramError {
     PositionIndependent(PathBuf),
     /// It does not know Plurix.
     #[error(
-        "{0} is not linked with Plurix; add `$(pkg-config --cflags --libs plurix)` to its compiler's arguments"
+        "{0} is not linked with Plurix as a job: a Rust program must call plurix::team::launch, and \
+         a C program must be built with `$(pkg-config --cflags --libs plurix)`"
     )]
     NotLinked(PathBuf),
     /// It was linked with another version.

@@ -13,6 +13,8 @@ pub const INTERFACE: &str = "22";
 
 /// What the C library leaves in a program, with the interface behind it.
 const MARK: &[u8] = b"plurix-interface=";
+/// The same in a Rust program that calls `plurix::team::launch`.
+const RUST_MARK: &[u8] = b"plurix-rust-interface=";
 /// And where it uses what cannot work, with what to change behind it.
 const REFUSAL: &[u8] = b"plurix-refuses=";
 /// No text of a mark is longer.
@@ -31,11 +33,20 @@ const MACHINES: [(u16, &str); 5] = [
     (21, "powerpc64"),
 ];
 
+/// Which Plurix runtime an executable is linked with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Language {
+    /// The C library.
+    C,
+    /// [`plurix::team::launch`].
+    Rust,
+}
+
 /// Checks the bytes of an executable.
 ///
 /// # Errors
 /// Each says what to change.
-pub fn check(path: &Path, bytes: &[u8]) -> Result<(), ProgramError> {
+pub fn check(path: &Path, bytes: &[u8]) -> Result<Language, ProgramError> {
     let path = || path.to_owned();
     let word = |at: usize| Some(u16::from_le_bytes(*bytes.get(at..at + 2)?.first_chunk()?));
     let (Some(kind), Some(machine)) = (word(TYPE_AT), word(MACHINE_AT)) else {
@@ -54,15 +65,20 @@ pub fn check(path: &Path, bytes: &[u8]) -> Result<(), ProgramError> {
         let path = path();
         return Err(ProgramError::OtherArchitecture { path, found, own });
     }
-    let Some(found) = text_behind(bytes, MARK) else {
+    let c = text_behind(bytes, MARK).map(|found| (Language::C, found));
+    let rust = || text_behind(bytes, RUST_MARK).map(|found| (Language::Rust, found));
+    let Some((language, found)) = c.or_else(rust) else {
         return Err(ProgramError::NotLinked(path()));
     };
-    if kind == POSITION_INDEPENDENT {
+    if language == Language::C && kind == POSITION_INDEPENDENT {
         return Err(ProgramError::PositionIndependent(path()));
     }
     if found != INTERFACE {
         let path = path();
         return Err(ProgramError::OtherInterface { path, found });
+    }
+    if language == Language::Rust {
+        return Ok(language);
     }
     if !has_interpreter(bytes) {
         let what = "is linked with -static, so that the C library's memory cannot be told from its own; link it without \
@@ -72,7 +88,7 @@ pub fn check(path: &Path, bytes: &[u8]) -> Result<(), ProgramError> {
     }
     match text_behind(bytes, REFUSAL) {
         Some(what) => Err(ProgramError::Refused { path: path(), what }),
-        None => Ok(()),
+        None => Ok(language),
     }
 }
 
@@ -146,6 +162,8 @@ mod tests {
             Err(PositionIndependent(_))
         ));
         assert!(matches!(check(&program(2, own, "")), Err(NotLinked(_))));
+        let rust = format!("plurix-rust-interface={INTERFACE}\0");
+        assert_eq!(check(&program(3, own, &rust)).unwrap(), Language::Rust);
         let other = "plurix-interface=0\0";
         assert!(matches!(
             check(&program(2, own, other)),

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
@@ -23,32 +23,16 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 use plurix::net::Address;
+use plurix::team::job::{self, environment};
 use plurix::{ErrorKind, Incarnation, Result, Station};
 use rustix::fs::{MemfdFlags, memfd_create};
 use tracing::warn;
 
 use crate::record::{Record, directory, directory_mut, record};
+use crate::rust::Capture;
 use crate::submit::Texts;
-use crate::supervisor::Supervisor;
+use crate::supervisor::{Channel, Exit, Supervisor};
 use crate::{EXCLUDED, Ending, finish, slots};
-
-/// The names by which a program's process is told what it is.
-pub mod environment {
-    /// Where the page server is.
-    pub const JOIN: &str = "PLURIX_JOIN";
-    /// The program's number.
-    pub const PROGRAM: &str = "PLURIX_PROGRAM";
-    /// The seat.
-    pub const SEAT: &str = "PLURIX_SEAT";
-    /// The process that ends it.
-    pub const PARENT: &str = "PLURIX_PARENT";
-    /// A file with the cluster's secret.
-    pub const SECRET: &str = "PLURIX_SECRET_FILE";
-    /// The directory with the machine's keys.
-    pub const KEYS: &str = "PLURIX_KEYS";
-    /// Connections to other machines need no keys.
-    pub const PLAIN: &str = "PLURIX_INSECURE_PLAIN";
-}
 
 /// Time from the loss of a station until the others claim their share of its slots rounded down,
 /// rounded up, and all of them. The first delay lets a restarted station take its slots back.
@@ -81,18 +65,17 @@ pub struct Host {
     /// Jobs from which this host was excluded because it cannot reach another of their hosts.
     excluded: BTreeSet<u64>,
     files: BTreeMap<u64, Arc<Executable>>,
-    events: Sender<Failure>,
-    failures: Receiver<Failure>,
+    events: Sender<Ended>,
+    exits: Receiver<Ended>,
 }
 
-/// A process has ended so that the program must.
+/// A worker process has exited and will not be restarted on this host.
 #[derive(Debug)]
-struct Failure {
+struct Ended {
     /// The incarnation of this station that claimed the slot.
     owner: Incarnation,
     number: u64,
-    exit_code: i32,
-    text: String,
+    exit: Exit,
 }
 
 /// A program's file and its texts, on this machine.
@@ -100,9 +83,11 @@ struct Failure {
 struct Executable {
     texts: Texts,
     path: PathBuf,
-    /// If there was no such file here.
-    _memory: Option<OwnedFd>,
+    /// The open file that `path` refers to.
+    _file: Option<OwnedFd>,
     input: Option<File>,
+    /// `None` for a C job.
+    rust: Option<job::Settings>,
 }
 
 impl Host {
@@ -111,7 +96,7 @@ impl Host {
     pub fn new(mut options: HostOptions) -> Self {
         // Workers run in the job's directory, not in the station's.
         options.address = options.address.absolute();
-        let (events, failures) = channel();
+        let (events, exits) = channel();
         Self {
             options,
             running: BTreeMap::new(),
@@ -119,14 +104,14 @@ impl Host {
             excluded: BTreeSet::new(),
             files: BTreeMap::new(),
             events,
-            failures,
+            exits,
         }
     }
 
     /// Looks what programs need; to be called now and then, by a station that hears of changes meanwhile.
     pub fn look(&mut self, station: &mut Station) -> Result<()> {
-        while let Ok(failure) = self.failures.try_recv() {
-            self.handle(station, &failure)?;
+        while let Ok(ended) = self.exits.try_recv() {
+            self.handle(station, ended)?;
         }
         let found = station.transaction(|tx| {
             let Some(directory) = directory(tx)? else {
@@ -161,29 +146,33 @@ impl Host {
         Ok(())
     }
 
-    /// Fails the job of a worker that cannot be restarted, or leaves the job to other hosts.
-    fn handle(&mut self, station: &mut Station, failure: &Failure) -> Result<()> {
-        let number = failure.number;
-        if failure.exit_code == EXCLUDED {
+    /// Ends the job of a worker that is not restarted, or leaves the job to other hosts.
+    fn handle(&mut self, station: &mut Station, ended: Ended) -> Result<()> {
+        let Ended {
+            owner,
+            number,
+            exit,
+        } = ended;
+        if let (EXCLUDED, Some(text)) = (exit.code, &exit.failure) {
             if self.excluded.insert(number) {
-                warn!(target: "plurix::progress", "job {number}: {}", failure.text);
+                warn!(target: "plurix::progress", "job {number}: {text}");
             }
             // `end_others` then kills the remaining workers of the job on this host.
             return station.transaction(|tx| {
                 if let Some(at) = record(tx, number)? {
                     let claims = tx.get_mut(at)?.claims.iter_mut();
                     claims
-                        .filter(|claim| **claim == failure.owner.0)
+                        .filter(|claim| **claim == owner.0)
                         .for_each(|claim| *claim = 0);
                 }
                 Ok(())
             });
         }
         let ending = Ending {
-            observer: failure.owner,
-            exit_code: failure.exit_code,
-            failure: Some(&failure.text),
-            rest: &[],
+            observer: owner,
+            exit_code: exit.code,
+            failure: exit.failure.as_deref(),
+            rest: &exit.rest,
         };
         match finish(station, number, &ending) {
             // The worker failed while this host was cut off, and the job has continued elsewhere.
@@ -218,7 +207,11 @@ impl Host {
                     return Ok(None);
                 };
                 let progress = *tx.get(tx.get(at)?.progress)?;
-                Ok(Some((progress, slot.session(tx), slot.note(tx)?)))
+                Ok(Some((
+                    progress,
+                    slots::session(tx, number, seat)?,
+                    slot.note(tx)?,
+                )))
             })?;
             let Some((progress, session, published)) = found else {
                 continue;
@@ -283,6 +276,7 @@ impl Host {
             for seat in tx.get(at)?.free_seats(tx).into_iter().take(wanted) {
                 if let Some(slot) = slots::slot(tx, number, seat)? {
                     tx.get_mut(slot)?.pid = 0;
+                    job::State::set_session(tx, number, seat, job::Session::default())?;
                     tx.get_mut(at)?.claims[seat] = tx.incarnation().0;
                     claimed.push(seat);
                 }
@@ -313,29 +307,26 @@ impl Host {
         let keep = move || {
             let start = || {
                 file.start(&options, (number, seat)).map_err(|error| {
-                    io::Error::other(format!("cannot run {}: {error}", file.path.display()))
+                    io::Error::other(format!("cannot run {}: {error}", file.texts.path.display()))
                 })
             };
-            if let Some((exit_code, text)) = place.run(start) {
-                let text = format!("worker {seat}: {text}");
+            if let Some(mut exit) = place.run(start) {
+                exit.failure = exit.failure.map(|text| format!("worker {seat}: {text}"));
                 // Without a host there is nobody to tell.
-                let _ = events.send(Failure {
+                let _ = events.send(Ended {
                     owner,
                     number,
-                    exit_code,
-                    text,
+                    exit,
                 });
             }
         };
         let thread = std::thread::Builder::new().name(format!("program-{number}"));
         if let Err(error) = thread.spawn(keep) {
-            let text = format!("cannot start a thread: {error}");
-            let exit_code = 1;
-            let _ = self.events.send(Failure {
+            let exit = Exit::failed(1, format!("cannot start a thread: {error}"));
+            let _ = self.events.send(Ended {
                 owner,
                 number,
-                exit_code,
-                text,
+                exit,
             });
         }
         Ok(())
@@ -376,37 +367,37 @@ impl Executable {
             true => None,
             false => memory_file("plurix-input", &read(record.input)?).ok(),
         };
-        let path = PathBuf::from(&texts.path);
-        let is_same = |bytes: Vec<u8>| {
-            bytes.len() == record.executable.len()
+        let is_same = |mut file: &File| {
+            let mut bytes = Vec::new();
+            file.read_to_end(&mut bytes).is_ok()
+                && bytes.len() == record.executable.len()
                 && u64::from(crc32fast::hash(&bytes)) == record.executable_sum
         };
-        if std::fs::read(&path).is_ok_and(is_same) {
-            return Ok(Self {
-                texts,
-                path,
-                _memory: None,
-                input: input.map(File::from),
-            });
-        }
-        let memory = memory_file("plurix-program", &read(record.executable)?).ok();
-        let file = memory.as_ref().map(path_of);
+        // The file stays open, so that a restarted worker never runs a rebuilt executable.
+        let file = match File::open(&texts.path).ok().filter(is_same) {
+            Some(file) => Some(file.into()),
+            None => memory_file("plurix-program", &read(record.executable)?).ok(),
+        };
+        let is_rust =
+            station.transaction(|tx| Ok(job::State::find(tx, record.number)?.is_some()))?;
         Ok(Self {
+            path: file
+                .as_ref()
+                .map_or_else(|| texts.path.clone().into(), path_of),
             texts,
-            path: file.unwrap_or(path),
-            _memory: memory,
+            _file: file,
             input: input.map(File::from),
+            rust: is_rust.then(|| record.rust_settings()),
         })
     }
 
-    /// Starts a process; what it says to its host comes by the pipe.
+    /// Starts a worker process.
     fn start(
         &self,
         options: &HostOptions,
         (number, seat): (u64, usize),
-    ) -> io::Result<(Child, io::PipeReader)> {
+    ) -> io::Result<(Child, Channel)> {
         use environment::{JOIN, PARENT, PROGRAM, SEAT};
-        let (reader, writer) = io::pipe()?;
         let input = match &self.input {
             // Opened anew, so that each process reads it from the beginning.
             Some(input) => File::open(path_of(input))?.into(),
@@ -418,8 +409,6 @@ impl Executable {
             .args(&self.texts.arguments)
             .env_clear()
             .stdin(input)
-            .stdout(writer.try_clone()?)
-            .stderr(writer)
             .process_group(0);
         for text in &self.texts.environment {
             let bytes = text.as_bytes();
@@ -445,7 +434,15 @@ impl Executable {
             false => std::env::temp_dir(),
         };
         command.current_dir(directory);
-        Ok((command.spawn()?, reader))
+        let channel = if let Some(settings) = &self.rust {
+            command.env(environment::TEAM, settings.to_string());
+            Channel::Files(Capture::attach(&mut command)?)
+        } else {
+            let (reader, writer) = io::pipe()?;
+            command.stdout(writer.try_clone()?).stderr(writer);
+            Channel::Pipe(reader)
+        };
+        Ok((command.spawn()?, channel))
     }
 }
 
@@ -457,7 +454,7 @@ fn memory_file(name: &str, bytes: &[u8]) -> io::Result<OwnedFd> {
 }
 
 /// Where others of this machine, too, find an open file.
-fn path_of(file: &impl AsRawFd) -> PathBuf {
+pub(crate) fn path_of(file: &impl AsRawFd) -> PathBuf {
     format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()).into()
 }
 

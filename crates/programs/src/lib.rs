@@ -9,7 +9,8 @@
 //! ```
 //!
 //! A program runs as several processes, one for each of its *seats*. What they are to each other is theirs: the C
-//! library (`crates/capi`) makes them a team on the memory that [`Layout`] describes.
+//! library (`crates/capi`) makes them a team on the memory that [`Layout`] describes. A Rust program forms its
+//! team by calling [`plurix::team::launch`].
 
 mod error;
 mod executable;
@@ -20,19 +21,18 @@ mod output;
 mod record;
 mod restart;
 pub mod rounds;
+mod rust;
 mod slots;
 mod submit;
 mod supervisor;
 
 pub use error::ProgramError;
-pub use executable::{INTERFACE, check as check_executable};
-pub use host::{Host, HostOptions, environment};
+pub use executable::{INTERFACE, Language, check as check_executable};
+pub use host::{Host, HostOptions};
 pub use layout::{GLOBALS, Layout, MEMORY, OUTPUT_BYTES, STACK_BYTES, UNIT_BYTES};
 pub use oom::OomWatch;
 pub use output::{Entry, MODELS, Output, Stream};
-pub use record::{
-    EXCLUDED, Ending, LOST, Program, RETRY, SEATS_MAX, State, cancel, find, finish, grow, list,
-    poll,
-};
+pub use plurix::team::job::{EXCLUDED, LOST, RETRY, environment};
+pub use record::{Ending, Program, SEATS_MAX, State, cancel, find, finish, grow, list, poll};
 pub use slots::{WaitReporter, register};
 pub use submit::{Submission, submit, submit_and};

@@ -93,6 +93,8 @@ pub struct Output {
     epoch: u64,
     /// How much of each seat's entries was read.
     read: Vec<usize>,
+    /// Number of chunks of a Rust job's published output that were read.
+    chunks: u64,
     is_over: bool,
 }
 
@@ -115,6 +117,7 @@ impl Output {
             number,
             epoch: 0,
             read: Vec::new(),
+            chunks: 0,
             is_over: false,
         }
     }
@@ -153,6 +156,7 @@ impl Output {
                 *read = *end;
             }
         }
+        crate::rust::read_output(station, self.number, &mut self.chunks, &mut entries)?;
         if now.is_over && !now.rest.is_null() {
             let rest = station
                 .read_in_parts(now.rest)

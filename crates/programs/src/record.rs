@@ -10,22 +10,13 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use plurix::team::Consistency;
-use plurix::team::TeamError;
-use plurix::{Incarnation, Ptr, Result, Station, Transaction, plain};
+use plurix::team::{Consistency, LineOptions, TeamError, job};
+use plurix::{CheckpointStrategy, Incarnation, Ptr, Result, Station, Transaction, plain};
 
-use crate::{Layout, ProgramError};
+use crate::{Language, Layout, ProgramError};
 
 /// Most workers of a program: as many as a team has stations.
 pub const SEATS_MAX: usize = 64;
-/// A process of a program ends so when another one was lost: it is started again, and goes on with the others.
-pub const LOST: i32 = 75;
-/// Exit code of a worker process that has printed an error which may be transient. It is restarted
-/// after a back-off, and the job fails with that error if it recurs.
-pub const RETRY: i32 = 76;
-/// Exit code of a process whose host was [excluded](plurix::team::TeamError::Excluded) from its
-/// team. The process must be replaced on another host.
-pub const EXCLUDED: i32 = 77;
 
 const DIRECTORY: &str = "programs";
 
@@ -133,6 +124,8 @@ pub struct Program {
     pub number: u64,
     /// What has become of it.
     pub state: State,
+    /// The language of its executable.
+    pub language: Language,
     /// Its exit code, once it has ended.
     pub exit_code: i32,
     /// Why it failed.
@@ -143,7 +136,7 @@ pub struct Program {
     pub seats: usize,
     /// How many of them run on stations that live.
     pub present: usize,
-    /// Recovery lines that its processes have passed.
+    /// Its progress: the checkpoints of a C job, or the phases of a Rust job.
     pub lines: u64,
     /// What was called, with its arguments.
     pub command: Vec<String>,
@@ -182,6 +175,23 @@ impl Record {
         let is_free = |life: u64| life == 0 || !tx.is_alive(Incarnation(life));
         let seats = 0..(self.seats as usize).min(SEATS_MAX);
         seats.filter(|seat| is_free(self.claims[*seat])).collect()
+    }
+
+    /// How the worker processes of a Rust job form their team.
+    pub(crate) fn rust_settings(&self) -> job::Settings {
+        let strategy = match self.line_blocks {
+            0 => CheckpointStrategy::NonBlocking,
+            _ => CheckpointStrategy::Blocking,
+        };
+        let every = Duration::from_nanos(self.line_every_ns);
+        job::Settings {
+            name: format!("program-{}-{}", self.number, self.epoch),
+            stations: self.seats as u16,
+            consistency: Consistency::ALL.get(self.models[1] as usize).copied(),
+            common_memory: self.is_apart == 0,
+            checkpoints: (!every.is_zero()).then(|| LineOptions::every(every).strategy(strategy)),
+            progress: self.progress,
+        }
     }
 
     pub(crate) fn layout(&self) -> Layout {
@@ -262,6 +272,10 @@ fn describe(tx: &Transaction<'_>, at: Ptr<Record>) -> Result<Program> {
     Ok(Program {
         number: record.number,
         state: record.state(),
+        language: match job::State::find(tx, record.number)? {
+            Some(_) => Language::Rust,
+            None => Language::C,
+        },
         exit_code: record.exit_code as i32,
         failure,
         waiting: crate::slots::waiting(tx, &record)?,

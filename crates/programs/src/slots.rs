@@ -6,6 +6,7 @@
 
 use std::time::{Duration, Instant};
 
+use plurix::team::job;
 use plurix::{Incarnation, Ptr, Result, Station, Transaction, plain};
 
 use crate::SEATS_MAX;
@@ -81,6 +82,18 @@ impl Slot {
         }
         Ok(String::from_utf8_lossy(tx.get(self.note)?).into_owned())
     }
+}
+
+/// The session of the newest worker process in slot `seat`, whichever language it is written in.
+pub(crate) fn session(tx: &Transaction<'_>, number: u64, seat: usize) -> Result<Session> {
+    if let Some(session) = job::State::session(tx, number, seat)? {
+        return Ok(Session {
+            pid: session.pid,
+            is_alive: session.is_alive(tx),
+        });
+    }
+    let slot = slots(tx, number)?.get(seat);
+    Ok(slot.map_or_else(Session::default, |slot| slot.session(tx)))
 }
 
 /// Shortens a note to what a slot stores.

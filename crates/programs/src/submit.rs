@@ -5,12 +5,13 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use plurix::team::{Consistency, LineOptions};
+use plurix::team::{Consistency, LineOptions, job};
 use plurix::zerocopy::FromZeros;
 use plurix::{Ptr, Result, Station, Transaction};
 
 use crate::record::{Record, directory_mut, root, since_epoch};
-use crate::{ProgramError, SEATS_MAX, UNIT_BYTES, executable};
+use crate::rust::NO_MODEL;
+use crate::{Language, ProgramError, SEATS_MAX, UNIT_BYTES, executable};
 
 /// Bytes written by one transaction; well below what a commit may carry.
 const PIECE_BYTES: usize = 1 << 20;
@@ -36,6 +37,9 @@ pub struct Submission {
     pub memory_bytes: u64,
     /// What workers see of each other's stores to what is allocated and to variables, and to what is shared.
     pub models: [Consistency; 2],
+    /// For a Rust program, which ignores `models` and `memory_bytes`: the consistency model of all
+    /// regions, or `None` for those that the program chooses.
+    pub rust_model: Option<Consistency>,
     /// Stations of one host have memory of their own each, as if each were on another one.
     pub is_apart: bool,
     /// When it takes recovery lines.
@@ -134,7 +138,7 @@ pub fn submit_and(
     };
     let path = submission.path.canonicalize().map_err(file)?;
     let bytes = std::fs::read(&path).map_err(file)?;
-    executable::check(&submission.path, &bytes)?;
+    let language = executable::check(&submission.path, &bytes)?;
     let mut record = Record::new_zeroed();
     record.seats = seats as u64;
     record.executable = store(station, &bytes)?;
@@ -146,6 +150,15 @@ pub fn submit_and(
     };
     (record.allocated_bytes, record.shared_bytes) = (memory_bytes, memory_bytes);
     record.models = submission.models.map(|model| model as u64);
+    if language == Language::Rust {
+        record.models[1] = submission.rust_model.map_or(NO_MODEL, |model| model as u64);
+    }
+    let mut note = |tx: &mut Transaction<'_>, number| {
+        if language == Language::Rust {
+            job::State::create(tx, number)?;
+        }
+        note(tx, number)
+    };
     record.is_apart = submission.is_apart.into();
     let every = submission
         .lines
@@ -199,6 +212,7 @@ mod tests {
             workers: 1,
             memory_bytes: 0,
             models: [Consistency::Weak; 2],
+            rust_model: None,
             is_apart: false,
             lines: None,
         };

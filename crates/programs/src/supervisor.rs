@@ -8,6 +8,9 @@
 //! | exits with [`EXCLUDED`] | the station gives up all its slots of the job |
 //! | exits with another code, or crashes | the job fails |
 //!
+//! A Rust process does not record the end of its job. Unless it asks for a restart, its exit ends
+//! the job, with its exit code and its remaining output.
+//!
 //! The job also fails when restarts reach a [limit](crate::restart).
 
 use std::io::{self, PipeReader, Read};
@@ -20,6 +23,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::oom::OomWatch;
 use crate::restart::{Cause, Restarts};
+use crate::rust::Capture;
 use crate::slots::Session;
 use crate::{EXCLUDED, LOST, RETRY};
 
@@ -33,6 +37,35 @@ const EXIT_GRACE: Duration = Duration::from_millis(100);
 const SLOW_START: Duration = Duration::from_secs(2);
 /// A restart loop is reported until a process has run for this long.
 const STABLE: Duration = Duration::from_secs(30);
+
+/// How a worker process communicates with its supervisor.
+#[derive(Debug)]
+pub(crate) enum Channel {
+    /// A C process sends its messages through a pipe.
+    Pipe(PipeReader),
+    /// A Rust process writes to files, which are read after it has exited.
+    Files(Capture),
+}
+
+/// An exit of a worker process that ends the job.
+#[derive(Debug)]
+pub(crate) struct Exit {
+    pub(crate) code: i32,
+    /// Why the job has failed, unless the program chose the exit code.
+    pub(crate) failure: Option<String>,
+    /// See [`Ending::rest`](crate::Ending::rest).
+    pub(crate) rest: Vec<u8>,
+}
+
+impl Exit {
+    pub(crate) fn failed(code: i32, failure: String) -> Self {
+        Self {
+            code,
+            failure: Some(failure),
+            rest: Vec::new(),
+        }
+    }
+}
 
 /// The supervisor of one worker slot, shared by the slot's thread and its station.
 #[derive(Debug, Default)]
@@ -55,6 +88,8 @@ struct Process {
     pid: Pid,
     started: Instant,
     messages: Vec<u8>,
+    /// The remaining output of a Rust process that has ended without asking for a restart.
+    rest: Option<Vec<u8>>,
     /// When the station first saw that the process's session had ended.
     dropped: Option<Instant>,
     is_declared_failed: bool,
@@ -118,18 +153,25 @@ impl Supervisor {
         process.is_some_and(|process| process.dropped.is_some() && !process.is_declared_failed)
     }
 
-    /// Runs one process after another. Returns an exit code and a message if the job must fail.
-    pub(crate) fn run(
-        &self,
-        start: impl Fn() -> io::Result<(Child, PipeReader)>,
-    ) -> Option<(i32, String)> {
+    /// Runs one process after another. Returns the exit that ends the job, if one does.
+    pub(crate) fn run(&self, start: impl Fn() -> io::Result<(Child, Channel)>) -> Option<Exit> {
         loop {
             let oom = OomWatch::start();
-            let (status, process) = match self.run_once(&start) {
+            let (status, mut process) = match self.run_once(&start) {
                 Ok(ended) => ended?,
-                Err(error) => return Some((127, error.to_string())),
+                Err(error) => return Some(Exit::failed(127, error.to_string())),
             };
             let mut state = self.state();
+            if let Some(code) = status.code()
+                && let Some(rest) = process.rest.take()
+            {
+                let failure = None;
+                return Some(Exit {
+                    code,
+                    failure,
+                    rest,
+                });
+            }
             if status.success() || state.is_over {
                 state.has_exited = true;
                 return None;
@@ -141,12 +183,16 @@ impl Supervisor {
                 None => SIGNALS + status.signal().unwrap_or(0),
             };
             let Some(cause) = cause else {
-                return Some((code, text));
+                let rest = process.rest.unwrap_or_default();
+                return Some(Exit {
+                    rest,
+                    ..Exit::failed(code, text)
+                });
             };
             let Some(delay) = state.restarts.fail(cause, process.started.elapsed()) else {
                 let count = state.restarts.count();
                 let text = format!("giving up after {count} failures without progress: {text}");
-                return Some((code, text));
+                return Some(Exit::failed(code, text));
             };
             state.last_failure = text;
             drop(
@@ -159,31 +205,42 @@ impl Supervisor {
     /// Starts a process and waits for its exit, unless the slot has ended.
     fn run_once(
         &self,
-        start: impl Fn() -> io::Result<(Child, PipeReader)>,
+        start: impl Fn() -> io::Result<(Child, Channel)>,
     ) -> io::Result<Option<(ExitStatus, Process)>> {
         // The lock is held so that `end` either finds the process or prevents its start.
         let mut state = self.state();
         if state.is_over {
             return Ok(None);
         }
-        let (mut child, mut pipe) = start()?;
+        let (mut child, mut channel) = start()?;
         state.process = Some(Process {
             pid: Pid::from_child(&child),
             started: Instant::now(),
             messages: Vec::new(),
+            rest: None,
             dropped: None,
             is_declared_failed: false,
         });
         drop(state);
         let mut buffer = [0; 4096];
-        while let Ok(count @ 1..) = pipe.read(&mut buffer) {
+        while let Channel::Pipe(pipe) = &mut channel
+            && let Ok(count @ 1..) = pipe.read(&mut buffer)
+        {
             if let Some(Process { messages, .. }) = &mut self.state().process {
                 messages.extend_from_slice(&buffer[..count]);
                 messages.drain(..messages.len().saturating_sub(MESSAGES_BYTES_MAX));
             }
         }
         let status = child.wait();
-        let process = self.state().process.take();
+        let mut process = self.state().process.take();
+        if let (Channel::Files(capture), Some(process)) = (&channel, &mut process) {
+            process.messages = capture.reason()?;
+            process.rest = process
+                .messages
+                .is_empty()
+                .then(|| capture.rest())
+                .transpose()?;
+        }
         Ok(Some(status?).zip(process))
     }
 }
@@ -256,11 +313,11 @@ mod tests {
 
     use super::*;
 
-    fn shell(script: &str) -> io::Result<(Child, PipeReader)> {
+    fn shell(script: &str) -> io::Result<(Child, Channel)> {
         let (reader, writer) = io::pipe()?;
         let mut command = Command::new("sh");
         command.args(["-c", script]).stdout(writer).process_group(0);
-        Ok((command.spawn()?, reader))
+        Ok((command.spawn()?, Channel::Pipe(reader)))
     }
 
     #[test]
@@ -270,7 +327,8 @@ mod tests {
             starts.set(starts.get() + 1);
             shell(&format!("echo no address space; exit {RETRY}"))
         });
-        let (code, text) = failure.unwrap();
+        let Exit { code, failure, .. } = failure.unwrap();
+        let text = failure.unwrap();
         assert_eq!((code, starts.get()), (1, 5));
         assert!(text.ends_with("no address space"), "{text}");
     }
@@ -300,7 +358,7 @@ mod tests {
                 supervisor.check(0, Session { pid, is_alive });
                 std::thread::sleep(Duration::from_millis(10));
             }
-            assert_eq!(thread.join().unwrap().unwrap().0, 9);
+            assert_eq!(thread.join().unwrap().unwrap().code, 9);
         });
     }
 }

@@ -347,6 +347,10 @@ impl BankRun {
 }
 
 impl App for BankRun {
+    fn root(&self) -> &'static str {
+        Books::NAME
+    }
+
     fn setup(&mut self, station: &mut Station) -> Result<(), AppError> {
         let (rules, fingerprint) = (*self.bank.options(), self.fingerprint());
         let (ptr, books) = run::open(station, fingerprint, |tx| {

@@ -252,6 +252,10 @@ fn load(options: &Options) -> Result<Scene, AppError> {
 }
 
 impl App for Raytrace {
+    fn root(&self) -> &'static str {
+        Picture::NAME
+    }
+
     fn setup(&mut self, station: &mut Station) -> Result<(), AppError> {
         let (parts, tiles) = (self.scene.parts(), self.tiles());
         let fingerprint = self.fingerprint();

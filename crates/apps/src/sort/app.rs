@@ -141,7 +141,15 @@ impl TeamProgram for TeamSort {
 
     fn identity(&self) -> Vec<u8> {
         let keys = self.sort.keys() as u64;
-        [&self.paths()[..], &keys.to_le_bytes()].concat()
+        // The input may be too large for a checksum. A sort in place modifies it.
+        let input = self.sort.input();
+        let is_in_place = self
+            .output
+            .as_ref()
+            .is_some_and(|output| output.path().canonicalize().ok() == input.canonicalize().ok());
+        let modified = input.metadata().and_then(|metadata| metadata.modified());
+        let modified = format!("{:?}", modified.ok().filter(|_| !is_in_place));
+        [&self.paths()[..], &keys.to_le_bytes(), modified.as_bytes()].concat()
     }
 
     fn settings(&self, tx: &mut Transaction<'_>) -> Result<Settings> {

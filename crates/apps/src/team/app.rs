@@ -237,6 +237,10 @@ fn settings_name<P: TeamProgram>() -> String {
 }
 
 impl<P: TeamProgram> App for TeamApp<P> {
+    fn root(&self) -> &'static str {
+        P::NAME
+    }
+
     fn setup(&mut self, station: &mut Station) -> std::result::Result<(), AppError> {
         station.latest()?;
         let is_begun = station.transaction(|tx| Ok(tx.find_root::<Record>(P::NAME)?.is_some()))?;

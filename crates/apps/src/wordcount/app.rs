@@ -275,6 +275,10 @@ fn add_chunk(tx: &mut Transaction<'_>, ptr: Ptr<Count>, index: u64, text: &[u8])
 }
 
 impl App for Wordcount {
+    fn root(&self) -> &'static str {
+        Count::NAME
+    }
+
     fn setup(&mut self, station: &mut Station) -> Result<(), AppError> {
         let (ptr, count) = run::open(station, self.fingerprint, |tx| {
             let mut maps = [Map::null(); PARTITIONS];

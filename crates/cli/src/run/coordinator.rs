@@ -9,6 +9,7 @@ use plurix_apps::{App, AppError, Report};
 
 use super::event::{CoordinatorEvent, Event};
 use crate::join::{is_lost_session, is_shutdown, join};
+use crate::output;
 
 /// It looks this often how far the program is.
 const LOOK_PERIOD: Duration = Duration::from_millis(20);
@@ -21,6 +22,8 @@ pub(super) struct Coordinator {
     pub(super) address: Address,
     pub(super) options: plurix::Options,
     pub(super) events: Sender<Event>,
+    /// Whether an earlier session has got as far as the setup.
+    pub(super) has_joined: bool,
 }
 
 impl Coordinator {
@@ -56,12 +59,26 @@ impl Coordinator {
         let mut station = join(&self.address, &self.options, |_| {})?;
         self.tell(CoordinatorEvent::Joined(station.interrupt_handle()));
         plurix_apps::register_all(&mut station);
+        station.latest()?;
+        let root = self.app.root();
+        let has_run = station.roots()?.iter().any(|found| found.name == root);
+        // After a lost session the heap holds the run that this process has started.
+        let mut announces = has_run && !self.has_joined;
+        self.has_joined = true;
         self.app.setup(&mut station)?;
+        if announces {
+            output::note(
+                "resuming the run that is stored in the heap; use a new --dir to start over",
+            );
+        }
         self.tell(CoordinatorEvent::SetUp(station.snapshot().0));
         loop {
             let progress = self.app.progress(&mut station)?;
             let commit = station.snapshot().0;
             self.tell(CoordinatorEvent::Progress { progress, commit });
+            if std::mem::take(&mut announces) && progress.is_finished() {
+                output::note("that run had already finished: this is its stored result");
+            }
             if progress.is_finished() {
                 break;
             }

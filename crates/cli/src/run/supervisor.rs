@@ -284,6 +284,7 @@ impl Supervisor {
             address: address.clone(),
             options,
             events: self.events.clone(),
+            has_joined: false,
         };
         coordinator.spawn()?;
         self.is_coordinated = true;

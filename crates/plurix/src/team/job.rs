@@ -54,6 +54,9 @@ pub const LOST: i32 = 75;
 /// Exit code of a worker process that has reported an error which may be transient. It is restarted
 /// after a back-off, and the job fails with that error if it recurs.
 pub const RETRY: i32 = 76;
+/// Exit code of a process whose host was [excluded](super::TeamError::Excluded) from its team. The
+/// process must be replaced on another host.
+pub const EXCLUDED: i32 = 77;
 /// Maximum output of a job while its team runs, and again afterwards, in bytes.
 pub const OUTPUT_BYTES_MAX: u64 = 256 << 20;
 
@@ -217,6 +220,11 @@ impl State {
             return Ok(None);
         };
         Ok(tx.get(state)?.sessions.get(slot).copied())
+    }
+
+    /// The size of a job's published output, in bytes.
+    pub fn output_bytes(tx: &Transaction<'_>, job: u64) -> Result<u64> {
+        Self::find(tx, job)?.map_or(Ok(0), |state| Ok(tx.get(state)?.bytes))
     }
 
     /// Frees the state and the published output of a job, if it has any.

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | a peer or the session is lost | exit with [`LOST`]; the station restarts the process |
 //! | this host cannot take part | exit with [`RETRY`]; the job fails if that recurs |
+//! | this host cannot reach another | exit with [`EXCLUDED`]; another host takes the slot |
 //! | the program returns an error or panics | pass it to `main`, whose exit code ends the job |
 //! | a peer is lost after the last phase | restart only if the result is still needed |
 //!
@@ -28,7 +29,7 @@ use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::session::Options;
 use crate::station::Station;
-use crate::team::job::{LOST, RETRY, Session, Settings, State, environment};
+use crate::team::job::{EXCLUDED, LOST, RETRY, Session, Settings, State, environment};
 use crate::team::{Consistency, TeamError, TeamOptions};
 
 /// Worker processes use station numbers from here on, one for each job and slot.
@@ -131,6 +132,10 @@ impl Process {
         if getppid().map(|parent| parent.as_raw_nonzero().get()) != Some(found.parent) {
             return refused("this process was not started by the station that runs its job");
         }
+        // The kernel named the process after the file descriptor that the station executed.
+        let name = std::env::args_os().next().unwrap_or_default();
+        let name = Path::new(&name).file_name().unwrap_or_default();
+        let _ = std::fs::write("/proc/self/comm", name.as_encoded_bytes());
         let process = restart_on_failure(Self::join(found))?;
         Ok(Some(PROCESS.get_or_init(|| process)))
     }
@@ -201,7 +206,7 @@ impl Process {
         let has_finished = TOLERATES_FAILURES.load(Ordering::SeqCst);
         match FAILURE.get() {
             Some(why) if result.is_ok() || has_finished || restart_code(why).is_some() => {
-                restart(LOST, &why.to_string())
+                restart(restart_code(why).unwrap_or(LOST), &why.to_string())
             }
             _ => restart_on_failure(result),
         }
@@ -278,6 +283,8 @@ fn restart_code(why: &TeamError) -> Option<i32> {
     match why {
         Reservation(_) | Memory(_) | Listen(_) | OutOfReach(_) | LongAddress(_) | Absent(_)
         | BadLine(_) | LineForgotten(_) => Some(RETRY),
+        TeamError::RestartLimit { .. } => Some(RETRY),
+        TeamError::Excluded { .. } => Some(EXCLUDED),
         // The peer that gave up reports the cause, and ends the job.
         Protocol(ProtocolError::GivenUp(_)) | Connect(_) | Full(_) | Over => Some(LOST),
         _ => (why.is_loss() || is_of_station(&why.clone().into())).then_some(LOST),

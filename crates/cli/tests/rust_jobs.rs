@@ -1,0 +1,268 @@
+//! Rust programs as jobs of `plurix run`. The job is this test executable, which then runs only the
+//! test [`job`].
+
+#![allow(clippy::unwrap_used, reason = "this is a test")]
+
+use std::env::var;
+use std::path::Path;
+use std::process::Command;
+
+use plurix::team::{self, Consistency, Program, Region, RegionOptions, Setup, Turn, Worker};
+use rustix::process::{Signal, getpid, getppid, kill_process};
+
+const WORKERS: u64 = 3;
+const VALUES: u64 = 3000;
+
+/// In every phase, each worker increments its part of the values and prints a line.
+#[derive(Debug)]
+struct Count {
+    phases: u64,
+}
+
+/// Injects the fault that `JOB_FAULTS` names for `point`, such as `kill@result`. Processes are
+/// killed only once for each entry.
+fn fault(point: &str) -> Result<(), &'static str> {
+    for entry in var("JOB_FAULTS").unwrap_or_default().split(' ') {
+        let is_first = || std::fs::create_dir(format!("{entry}.done")).is_ok();
+        match entry.strip_suffix(&format!("@{point}")) {
+            Some("kill") if is_first() => kill_process(getpid(), Signal::KILL).unwrap(),
+            Some(victim @ ("host" | "launcher")) if is_first() => {
+                let launcher = std::fs::read_to_string("launcher")
+                    .unwrap()
+                    .parse()
+                    .unwrap();
+                let launcher = rustix::process::Pid::from_raw(launcher);
+                let victim = if victim == "host" {
+                    getppid()
+                } else {
+                    launcher
+                };
+                kill_process(victim.unwrap(), Signal::KILL).unwrap();
+                loop {
+                    std::thread::park();
+                }
+            }
+            Some("panic") => panic!("injected panic"),
+            Some("error") => return Err("injected error"),
+            Some("exit75") => std::process::exit(75),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+impl Program for Count {
+    type Data = [Region<u64>; 2];
+    type Output = usize;
+
+    fn setup(&self, setup: &mut Setup<'_, '_>) -> plurix::Result<Self::Data> {
+        let transactional = RegionOptions::default().consistency(Consistency::Transactional);
+        let values = setup.region(VALUES as usize)?;
+        Ok([values, setup.region_with(1, &transactional)?])
+    }
+
+    fn phase(
+        &self,
+        worker: &mut Worker<'_>,
+        [values, steps]: &Self::Data,
+        phase: u64,
+    ) -> plurix::Result<Turn<usize>> {
+        let index = worker.index();
+        println!("job: phase {phase} worker {index}");
+        fault(&format!("phase{phase}-worker{index}")).map_err(|why| worker.abort(why))?;
+        worker.atomically(0, |worker| {
+            worker.write(*steps, 0..1)?[0] += 1;
+            Ok(())
+        })?;
+        if phase == self.phases {
+            return Ok(Turn::Done(worker.count()));
+        }
+        let mut part = worker.write(*values, worker.part(values.len()))?;
+        part.iter_mut().for_each(|value| *value += 1);
+        Ok(Turn::Next)
+    }
+}
+
+fn job_main(phases: u64) -> Result<(), Box<dyn std::error::Error>> {
+    println!("job: start");
+    fault("start")?;
+    let done = team::launch(Count { phases })?;
+    println!("job: {} workers", done.output);
+    fault("read")?;
+    let [sum, steps] = done
+        .data
+        .map(|region| done.read(region).unwrap().iter().sum::<u64>());
+    println!("job: sum {sum}, steps {steps}");
+    eprintln!("job: on stderr");
+    Ok(fault("end")?)
+}
+
+/// Not a test: the `main` function of the job.
+#[test]
+fn job() {
+    let Ok(phases) = var("JOB_PHASES") else {
+        return;
+    };
+    let phases = match phases.as_str() {
+        "pid" => std::process::id().into(),
+        number => number.parse().unwrap(),
+    };
+    if let Err(error) = job_main(phases) {
+        eprintln!("job: {error}");
+        std::process::exit(3);
+    }
+    std::process::exit(0);
+}
+
+struct Run {
+    code: Option<i32>,
+    /// The lines that the job printed.
+    lines: Vec<String>,
+    stderr: String,
+}
+
+/// Runs the job in `dir`. The argument `input` names a file there, if the test creates one.
+fn run_in(dir: &Path, options: &str, phases: &str, faults: &str) -> Run {
+    let output = Command::new("sh")
+        .args(["-c", "printf $$ > launcher; exec \"$@\"", "sh"])
+        .args([env!("CARGO_BIN_EXE_plurix"), "run", "--timeout", "120s"])
+        .args(["--stations", &WORKERS.to_string()])
+        .args(options.split_whitespace())
+        .arg(std::env::current_exe().unwrap())
+        .args(["--", "--exact", "--nocapture", "-q", "job", "input"])
+        .envs([("JOB_PHASES", phases), ("JOB_FAULTS", faults)])
+        .current_dir(dir)
+        .output()
+        .unwrap();
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    let lines = stdout.lines().filter_map(|line| line.strip_prefix("job: "));
+    Run {
+        code: output.status.code(),
+        lines: lines.map(str::to_owned).collect(),
+        stderr: String::from_utf8(output.stderr).unwrap(),
+    }
+}
+
+fn run(options: &str, phases: &str, faults: &str) -> Run {
+    let dir = tempfile::tempdir().unwrap();
+    let run = run_in(dir.path(), options, phases, faults);
+    for entry in faults.split(' ').filter(|it| it.starts_with(['k', 'h'])) {
+        let has_struck = dir.path().join(format!("{entry}.done")).exists();
+        assert!(has_struck, "{entry}: {}", run.stderr);
+    }
+    run
+}
+
+/// Asserts that the job has succeeded, and has printed each line once and in order.
+#[track_caller]
+fn assert_complete(mut run: Run, phases: u64) {
+    assert_eq!(run.code, Some(0), "{}", run.stderr);
+    let mut expected = vec!["start".to_owned()];
+    for phase in 0..=phases {
+        expected.extend((0..WORKERS).map(|worker| format!("phase {phase} worker {worker}")));
+    }
+    let (sum, steps) = (phases * VALUES, (phases + 1) * WORKERS);
+    expected.extend([
+        format!("{WORKERS} workers"),
+        format!("sum {sum}, steps {steps}"),
+    ]);
+    assert_eq!(run.lines.len(), expected.len(), "{:?}", run.lines);
+    // Within a phase, the workers print in any order.
+    let in_phases = &mut run.lines[1..expected.len() - 2];
+    in_phases
+        .chunks_mut(WORKERS as usize)
+        .for_each(<[String]>::sort);
+    assert_eq!(run.lines, expected);
+    assert_eq!(
+        run.stderr.matches("job: on stderr").count(),
+        1,
+        "{}",
+        run.stderr
+    );
+}
+
+#[test]
+fn output_is_forwarded_once_whenever_a_process_or_its_host_fails() {
+    let faults = "kill@start kill@phase3-worker1 host@phase5-worker2 kill@read host@end";
+    for options in [
+        "--every 10ms",
+        "--every 10ms --apart",
+        "--model sequential --spread",
+        "--model tso --apart",
+        "--model transactional",
+    ] {
+        println!("{options}");
+        assert_complete(run(options, "5", faults), 5);
+    }
+}
+
+#[test]
+fn errors_and_panics_end_the_job_with_their_message() {
+    for (options, fault, code, message) in [
+        ("", "error@start", 3, "injected error"),
+        ("", "error@phase1-worker2", 3, "injected error"),
+        (
+            "--model transactional",
+            "error@phase1-worker2",
+            3,
+            "injected error",
+        ),
+        ("", "panic@phase1-worker1", 101, "injected panic"),
+        ("", "panic@end", 101, "injected panic"),
+        // The code that asks for a restart is the program's own here.
+        ("", "exit75@end", 75, "job: on stderr"),
+    ] {
+        let run = run(options, "2", fault);
+        let outcome = (run.code, run.stderr.matches(message).count());
+        assert_eq!(outcome, (Some(code), 1), "{fault}: {}", run.stderr);
+        assert_eq!(run.lines.iter().filter(|line| *line == "start").count(), 1);
+    }
+}
+
+#[test]
+fn processes_that_build_different_programs_are_refused() {
+    let run = run("", "pid", "");
+    assert_eq!(run.code, Some(3), "{}", run.stderr);
+    assert!(run.stderr.contains("different values"), "{}", run.stderr);
+}
+
+#[test]
+fn an_interrupted_job_is_resumed_only_with_the_same_input() {
+    let dir = tempfile::tempdir().unwrap();
+    let write_input = |text| std::fs::write(dir.path().join("input"), text).unwrap();
+    let run = |phases| run_in(dir.path(), "--dir heap", phases, "launcher@phase3-worker0");
+    let assert_refused = |run: Run, input: &str| {
+        assert_eq!(
+            (run.code, run.lines),
+            (Some(1), Vec::new()),
+            "{}",
+            run.stderr
+        );
+        assert!(run.stderr.contains(input), "{}", run.stderr);
+    };
+    write_input("original");
+    assert_eq!(run("6").code, None);
+    assert_refused(run("2"), "JOB_PHASES");
+    let resumed = run("6");
+    assert!(resumed.stderr.contains("resuming"), "{}", resumed.stderr);
+    assert_complete(resumed, 6);
+    write_input("modified");
+    assert_refused(run("6"), "the file input");
+}
+
+#[test]
+fn unsupported_executables_and_options_are_refused() {
+    let run = run("--memory 1GiB", "1", "");
+    assert!(
+        run.code == Some(1) && run.stderr.contains("--memory"),
+        "{}",
+        run.stderr
+    );
+    let mut plurix = Command::new(env!("CARGO_BIN_EXE_plurix"));
+    let output = plurix.args(["run", "/bin/sh"]).output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        !output.status.success() && stderr.contains("team::launch"),
+        "{stderr}"
+    );
+}
