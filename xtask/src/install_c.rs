@@ -30,8 +30,11 @@ pub(crate) struct Options {
     /// How the library is built: `release`, or `dev`, which checks its own assertions.
     #[arg(long, default_value = "release")]
     profile: String,
+    /// Build the library as a part of the whole workspace, which reuses what the tests have built.
+    #[arg(long, hide = true)]
+    with_workspace: bool,
     #[arg(skip)]
-    is_for_tests: bool,
+    builds_command: bool,
 }
 
 impl Options {
@@ -40,7 +43,8 @@ impl Options {
         Self {
             prefix: prefix.to_owned(),
             profile: "dev".to_owned(),
-            is_for_tests: true,
+            with_workspace: true,
+            builds_command: true,
         }
     }
 
@@ -108,12 +112,15 @@ pub(crate) fn install(root: &Path, options: &Options) -> Result<()> {
     let profile = &options.profile;
     let mut build = command("cargo", root);
     build.args(["build", "--quiet", "--profile", profile]);
-    match options.is_for_tests {
-        // What the tests have built serves it, too, as long as it is built as one of the whole workspace.
-        true => build.args(["--workspace", "--lib", "--bin", "plurix"]),
+    if options.with_workspace {
+        build.args(["--workspace", "--lib"]);
+    } else {
         // Without the page server.
-        false => build.args(["--package", "plurix-capi"]),
-    };
+        build.args(["--package", "plurix-capi"]);
+    }
+    if options.builds_command {
+        build.args(["--bin", "plurix"]);
+    }
     succeed(&mut build, "the library for C programs could not be built")?;
     let built = match profile.as_str() {
         "dev" => "debug",

@@ -56,25 +56,24 @@ impl Progress {
 pub struct Report {
     /// Name and value, in the order to show them.
     pub facts: Vec<(String, serde_json::Value)>,
-    /// Whether the program's own check of its result succeeded.
-    pub verified: bool,
+    /// Whether the check of the result succeeded; `None` if no check ran.
+    pub verified: Option<bool>,
     /// With what it has ended, if it was a program of its own.
     pub exit_code: Option<i32>,
 }
 
 impl Report {
-    /// One without facts.
+    /// The report of a result that was checked, without facts.
     pub(crate) fn new(verified: bool) -> Self {
         Self {
-            facts: Vec::new(),
-            verified,
-            exit_code: None,
+            verified: Some(verified),
+            ..Self::default()
         }
     }
 
     /// The beginning of most: the checksum of a right result, as people compare it.
     pub(crate) fn of(checksum: u64) -> Self {
-        Self::new(true).with("checksum", format!("{checksum:016x}"))
+        Self::default().with("checksum", format!("{checksum:016x}"))
     }
 
     /// Adds a fact.

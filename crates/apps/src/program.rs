@@ -294,7 +294,7 @@ impl App for Guest {
             Language::C => "recovery lines",
             Language::Rust => "phases",
         };
-        let mut report = Report::new(true)
+        let mut report = Report::default()
             .with("exit code", program.exit_code)
             .with("state", program.state.name())
             .with("workers", program.seats)

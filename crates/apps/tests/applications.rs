@@ -57,7 +57,7 @@ fn run_in_all_ways<A: App>(make: impl Fn() -> A, mut check: impl FnMut(&Report))
     for (stations, dies) in (1..=3).flat_map(|stations| [(stations, false), (stations, true)]) {
         let run = if dies { run_with_death } else { run_whole };
         let report = run(&mut make(), stations);
-        assert!(report.verified, "{report:?}");
+        assert_ne!(report.verified, Some(false), "{report:?}");
         check(&report);
     }
 }
@@ -135,7 +135,7 @@ fn a_bank_with_a_closing_time_closes() {
         ..bank::Options::default()
     };
     let report = run_local(&mut BankRun::new(options).unwrap(), 2).unwrap();
-    assert!(report.verified, "{report:?}");
+    assert_ne!(report.verified, Some(false), "{report:?}");
     assert!(fact(&report, "transfers").as_u64() > Some(0));
     assert_eq!(fact(&report, "sum"), 1000 * 1000);
 }
@@ -216,7 +216,7 @@ fn a_run_is_continued_and_another_one_is_refused() {
     successor.setup(station).unwrap();
     assert_eq!(successor.progress(station).unwrap().done, 10);
     station.wait_all().unwrap();
-    assert!(successor.finish(station).unwrap().verified);
+    assert_eq!(successor.finish(station).unwrap().verified, Some(true));
 
     let options = raytrace::Options {
         size: 1,

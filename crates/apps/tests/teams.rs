@@ -35,7 +35,7 @@ fn check(checksum: &serde_json::Value, app: impl Fn(TeamArguments) -> AppCommand
         let found = fact(&report, "checksum");
         assert_eq!(found, *checksum, "{stations} x {workers}, {model}");
         assert_eq!(fact(&report, "workers"), stations * u32::from(workers));
-        assert!(report.verified, "{report:?}");
+        assert_eq!(report.verified, Some(true), "{report:?}");
     }
 }
 
@@ -184,7 +184,7 @@ fn a_file_of_random_keys_is_made_where_none_is() {
         ..sort::Options::new(directory.path().join("keys"))
     };
     let reports = [1, 2].map(|stations| run(stations, AppCommand::Sort(options())));
-    assert!(reports.iter().all(|report| report.verified));
+    assert!(reports.iter().all(|report| report.verified == Some(true)));
     let [first, again] = reports.map(|report| fact(&report, "checksum"));
     assert_eq!(first, again);
 }
@@ -200,7 +200,7 @@ fn without_verification_nothing_is_computed_twice() {
         iterations: 3,
     };
     let report = run(1, AppCommand::Jacobi(OnTeam { program, team }));
-    assert!(report.verified);
+    assert_eq!(report.verified, None);
     assert!(
         report
             .facts

@@ -74,6 +74,8 @@ unsafe impl Send for Arguments {}
 
 /// The program, as its team knows it.
 pub(crate) struct Guest {
+    /// The job's number, and this process's worker slot.
+    pub(crate) slot: (u64, usize),
     pub(crate) layout: Layout,
     pub(crate) memory: Ptr<[[u8; PAGE_BYTES]]>,
     /// Of what is allocated, and of what is shared.
@@ -166,6 +168,10 @@ impl TeamProgram for Guest {
     type Output = u64;
 
     fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<u64> {
+        let (tx, (number, seat)) = (setup.transaction()?, self.slot);
+        if !plurix_programs::is_registered(tx, number, seat)? {
+            return Err(tx.abort("this worker was declared failed, or its job has ended"));
+        }
         let [allocated, shared] = self
             .models
             .map(|model| RegionOptions::default().consistency(model));

@@ -142,7 +142,10 @@ fn run(place: &Place, arguments: Arguments) -> std::result::Result<(), ProgramEr
         ending::leave(0);
     }
     let program = find(&mut station, place.program)?;
-    let heap = program.ensure_memory(&mut station)?;
+    let seat = place.seat as usize;
+    let Some(heap) = program.ensure_memory(&mut station, seat)? else {
+        return Ok(());
+    };
     let layout = program.layout;
     FIRST_PAGE.get_or_init(|| heap.offset() / 4096);
     let variables = memory::variables();
@@ -152,6 +155,7 @@ fn run(place: &Place, arguments: Arguments) -> std::result::Result<(), ProgramEr
         );
     }
     let guest = Guest {
+        slot: (place.program, seat),
         layout,
         memory: heap,
         models: program.models,

@@ -1,11 +1,14 @@
 //! The grammar of the command line.
 
+use std::any::TypeId;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use plurix::net::Address;
 use plurix_apps::AppCommand;
 
 use crate::logging::Logging;
@@ -109,7 +112,26 @@ pub(crate) enum Command {
 
 /// The grammar itself, for those who describe it.
 pub(crate) fn grammar() -> clap::Command {
-    Arguments::command()
+    accept_any_socket_path(Arguments::command())
+}
+
+/// Lets all address options take a socket path that is not UTF-8, in its percent-encoded form.
+fn accept_any_socket_path(command: clap::Command) -> clap::Command {
+    let parse = |raw: OsString| {
+        let chunks = raw.as_encoded_bytes().utf8_chunks();
+        let parts = chunks.flat_map(|chunk| {
+            let escapes = chunk.invalid().iter().map(|byte| format!("%{byte:02X}"));
+            std::iter::once(chunk.valid().to_owned()).chain(escapes)
+        });
+        parts.collect::<String>().parse::<Address>()
+    };
+    let command = command.mut_args(|option| {
+        if option.get_value_parser().type_id() == TypeId::of::<Address>() {
+            return option.value_parser(OsStringValueParser::new().try_map(parse));
+        }
+        option
+    });
+    command.mut_subcommands(accept_any_socket_path)
 }
 
 /// Parses the command line. Whatever ends here has been printed.

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use plurix::error::SessionRefusal;
-use plurix::net::Address;
+use plurix::net::{Address, ConnectError};
 use plurix::{Error, ErrorKind, Options, Station};
 
 /// The pause between two attempts to join.
@@ -14,6 +14,32 @@ const PAUSE: Duration = Duration::from_millis(20);
 pub(crate) fn join(
     address: &Address,
     options: &Options,
+    on_wait: impl FnMut(&Error),
+) -> Result<Station, Error> {
+    join_retrying(address, options, is_away, on_wait)
+}
+
+/// Joins a cluster that is expected to be running. A wrong address fails immediately, but an
+/// election is waited for, up to the options' patience.
+pub(crate) fn join_running(address: &Address, options: &Options) -> Result<Station, Error> {
+    let is_electing = |error: &Error| {
+        matches!(
+            error.kind(),
+            ErrorKind::Connect(ConnectError::Elsewhere { .. })
+        )
+    };
+    join_retrying(address, options, is_electing, report_wait)
+}
+
+/// Tells the user why a client is waiting.
+pub(crate) fn report_wait(error: &Error) {
+    crate::output::note(format_args!("waiting for the page server: {error}"));
+}
+
+fn join_retrying(
+    address: &Address,
+    options: &Options,
+    is_temporary: impl Fn(&Error) -> bool,
     mut on_wait: impl FnMut(&Error),
 ) -> Result<Station, Error> {
     let begin = Instant::now();
@@ -23,7 +49,7 @@ pub(crate) fn join(
     options.join_timeout = Duration::ZERO;
     loop {
         match Station::join(address, options.clone()) {
-            Err(error) if is_away(&error) && begin.elapsed() < options.patience => {
+            Err(error) if is_temporary(&error) && begin.elapsed() < options.patience => {
                 if !std::mem::replace(&mut told, true) {
                     on_wait(&error);
                 }

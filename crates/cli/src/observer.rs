@@ -5,6 +5,7 @@ use plurix::net::{Address, Credentials};
 use plurix::{Options, Station};
 
 use crate::contact::Protection;
+use crate::join::join_running;
 
 #[derive(Debug, Args)]
 pub(crate) struct Target {
@@ -38,9 +39,8 @@ impl Target {
         let mut options = Options::default();
         options.observer = true;
         options.snapshot = snapshot;
-        options.join_timeout = std::time::Duration::ZERO;
         options.credentials = self.credentials()?;
-        let mut station = Station::join(self.address(), options)?;
+        let mut station = join_running(self.address(), &options)?;
         station.latest()?;
         Ok(station)
     }

@@ -154,13 +154,16 @@ fn live(
         Host::new(HostOptions {
             address: options.contact.address.clone(),
             protection: options.contact.protection.environment(),
+            credentials: wished.credentials.clone(),
         })
     });
     let Some(host) = &mut host else {
         return station.serve(|_| Ok(ending.is_asked()));
     };
     while !ending.is_asked() {
-        host.look(&mut station)?;
+        if let Some(warning) = host.look(&mut station)? {
+            reporter.say(MemberEvent::notice(warning));
+        }
         if !station.run_activity()? {
             station.wait_for_news(host.period())?;
         }

@@ -211,7 +211,12 @@ fn programs_end_right_with_little_memory_for_pages() {
         let summary = json(&format!(
             "run {program} --stations 2 --json --timeout 60s {OFTEN} --cache-bytes {cache}"
         ));
-        assert_eq!(summary["verified"], true, "{program}: {summary}");
+        let is_checked = !program.starts_with("raytrace");
+        assert_eq!(
+            summary["verified"].as_bool(),
+            is_checked.then_some(true),
+            "{program}"
+        );
     }
 }
 

@@ -18,6 +18,7 @@ mod hostile_peers;
 mod hosts;
 mod images;
 mod insight;
+mod jobs;
 mod keys;
 mod launcher;
 mod limits;

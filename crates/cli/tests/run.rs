@@ -92,10 +92,7 @@ fn a_picture_is_the_same_whatever_dies() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
     let alone = raytrace(&path("alone.png"), "--stations 1");
-    assert_eq!(
-        (deaths(&alone), &alone["verified"]),
-        (0, &Value::from(true))
-    );
+    assert_eq!((deaths(&alone), alone.get("verified")), (0, None));
     let expected = fs::read(path("alone.png")).unwrap();
     for (name, kills) in [
         ("station", "--stations 3 --kill 2@0s --kill 3@30ms"),
@@ -107,7 +104,6 @@ fn a_picture_is_the_same_whatever_dies() {
     ] {
         let summary = raytrace(&path(name), kills);
         assert!(deaths(&summary) >= 1, "{name}: {summary}");
-        assert_eq!(summary["verified"], true, "{name}");
         assert!(
             fs::read(path(name)).unwrap() == expected,
             "{name}: another picture"

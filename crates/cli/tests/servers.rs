@@ -13,11 +13,11 @@ pub(crate) struct Servers {
     dir: PathBuf,
     /// More for their command lines.
     options: String,
-    members: Vec<Option<Member>>,
+    pub(crate) members: Vec<Option<Member>>,
 }
 
 impl Servers {
-    fn start(dir: &Path) -> Self {
+    pub(crate) fn start(dir: &Path) -> Self {
         let mut servers = Self::new(dir, "");
         servers.start_all();
         servers
@@ -61,7 +61,7 @@ impl Servers {
         format!("page-server --dir {heap} --listen {listen} --peers {peers} {options}")
     }
 
-    fn launch(&mut self, index: usize) {
+    pub(crate) fn launch(&mut self, index: usize) {
         self.members[index] = Some(Member::start(&self.line(index)));
     }
 
@@ -78,7 +78,7 @@ impl Servers {
     }
 
     /// Waits until three are there and have nearly the whole log.
-    fn catch_up(&self) {
+    pub(crate) fn catch_up(&self) {
         wait_until("three page servers with the log", || {
             let list = self.list();
             let is_near = |server: &Value| server["behind"].as_u64().is_some_and(|it| it < 1000);
@@ -87,7 +87,7 @@ impl Servers {
         });
     }
 
-    fn leader(&self) -> usize {
+    pub(crate) fn leader(&self) -> usize {
         wait_for("a leader", || {
             let list = self.list();
             let leader = list.iter().find(|server| server["role"] == "leader")?;

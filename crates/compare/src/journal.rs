@@ -150,7 +150,11 @@ impl Outcome {
             .as_str()
             .unwrap_or("")
             .to_owned();
-        let is_right = result["verified"] == true && expected.is_none_or(|it| it == self.checksum);
+        let is_right = match expected {
+            // The run has skipped its own check.
+            Some(checksum) => result["verified"] != false && checksum == self.checksum,
+            None => result["verified"] == true,
+        };
         self.failure = match is_right {
             false => Some("it found something else than it must".to_owned()),
             true if self.is_disturbed && self.deaths == 0 => {

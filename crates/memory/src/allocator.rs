@@ -23,3 +23,11 @@ pub fn keep_freed_memory() {
         let _ = unsafe { libc::mallopt(option, bytes) };
     }
 }
+
+/// Returns the allocator's free pages to the operating system, including those between live
+/// allocations. This can take milliseconds. It does nothing without the GNU C library.
+pub fn release_freed_memory() {
+    #[cfg(all(target_os = "linux", target_env = "gnu", not(miri)))]
+    // SAFETY: it takes the allocator's locks and touches only free memory.
+    let _ = unsafe { libc::malloc_trim(0) };
+}

@@ -104,7 +104,7 @@ mod time_slice;
 mod view;
 mod wire_tap;
 
-pub use allocator::keep_freed_memory;
+pub use allocator::{keep_freed_memory, release_freed_memory};
 pub use common::{Arrival, CommonMemory, LockWord, Met, Wished};
 pub use error::{AccessError, Error};
 pub use heap::{HeapMemory, Lender};

@@ -61,6 +61,24 @@ pub enum ProgramError {
     /// There is none of this number.
     #[error("there is no program {0}; 'plurix programs' lists them")]
     Unknown(u64),
+    /// The job has finished, and its record and output were removed to make room for later ones.
+    #[error(
+        "job {0} has expired: only the last {jobs} finished jobs, and at most {gibibytes} GiB of \
+         their output, are retained",
+        jobs = crate::RETAINED_JOBS,
+        gibibytes = crate::RETAINED_BYTES >> 30
+    )]
+    Expired(u64),
+    /// The heap has no free address range for the job's memory.
+    #[error(
+        "the job needs {} MiB of contiguous address space, which the heap does not have; lower \
+         --memory or --workers, or use a larger heap (page-server --heap-bytes)",
+        bytes >> 20
+    )]
+    AddressSpace {
+        /// The size of the range.
+        bytes: u64,
+    },
     /// It can have no more workers.
     #[error("a program has 1 to {most} workers, not {found}", most = crate::SEATS_MAX)]
     Seats {

@@ -22,17 +22,18 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
-use plurix::net::Address;
+use plurix::net::{Address, Credentials};
 use plurix::team::job::{self, environment};
 use plurix::{ErrorKind, Incarnation, Result, Station};
 use rustix::fs::{MemfdFlags, memfd_create};
 use tracing::warn;
 
-use crate::record::{Record, directory, directory_mut, record};
+use crate::collector::Collector;
+use crate::record::{Record, record};
 use crate::rust::Capture;
 use crate::submit::Texts;
 use crate::supervisor::{Channel, Exit, Supervisor};
-use crate::{EXCLUDED, Ending, finish, slots};
+use crate::{EXCLUDED, Ending, catalog, finish, slots};
 
 /// Time from the loss of a station until the others claim their share of its slots rounded down,
 /// rounded up, and all of them. The first delay lets a restarted station take its slots back.
@@ -53,6 +54,8 @@ pub struct HostOptions {
     pub address: Address,
     /// What protects their connections, as [`environment`] names it.
     pub protection: Vec<(&'static str, OsString)>,
+    /// The same for the station's own additional sessions.
+    pub credentials: Credentials,
 }
 
 /// See the module's text. When it is dropped its processes end.
@@ -67,6 +70,7 @@ pub struct Host {
     files: BTreeMap<u64, Arc<Executable>>,
     events: Sender<Ended>,
     exits: Receiver<Ended>,
+    collector: Collector,
 }
 
 /// A worker process has exited and will not be restarted on this host.
@@ -105,45 +109,33 @@ impl Host {
             files: BTreeMap::new(),
             events,
             exits,
+            collector: Collector::default(),
         }
     }
 
     /// Looks what programs need; to be called now and then, by a station that hears of changes meanwhile.
-    pub fn look(&mut self, station: &mut Station) -> Result<()> {
+    /// Returns a warning for the operator, if there is one.
+    pub fn look(&mut self, station: &mut Station) -> Result<Option<String>> {
         while let Ok(ended) = self.exits.try_recv() {
             self.handle(station, ended)?;
         }
-        let found = station.transaction(|tx| {
-            let Some(directory) = directory(tx)? else {
-                return Ok((Vec::new(), None));
-            };
+        let running = station.transaction(|tx| {
             let mut running = Vec::new();
-            for number in directory.first..=directory.last {
+            for number in catalog::active(tx)? {
                 if let Some(at) = record(tx, number)?
                     && tx.get(at)?.is_running()
                 {
                     running.push(*tx.get(at)?);
                 }
             }
-            let first = running
-                .first()
-                .map_or(directory.last + 1, |record| record.number);
-            Ok((running, (first > directory.first).then_some(first)))
+            Ok(running)
         })?;
-        let (running, first) = found;
-        if let Some(first) = first {
-            station.transaction(|tx| {
-                let directory = directory_mut(tx)?;
-                directory.first = directory.first.max(first);
-                Ok(())
-            })?;
-        }
         self.end_others(station, &running);
         for record in &running {
             self.claim_slots(station, record)?;
             self.check_workers(station, record.number)?;
         }
-        Ok(())
+        self.collector.poll(station, &self.options)
     }
 
     /// Ends the job of a worker that is not restarted, or leaves the job to other hosts.
@@ -296,6 +288,14 @@ impl Host {
             Some(file) => Arc::clone(file),
             None => {
                 let file = Arc::new(Executable::find(station, record)?);
+                // Once the job has ended, its executable may be freed while it is being read.
+                let is_running = |tx: &mut plurix::Transaction<'_>| {
+                    let at = crate::record::record(tx, number)?;
+                    at.map_or(Ok(false), |at| Ok(tx.get(at)?.is_running()))
+                };
+                if !station.transaction(is_running)? {
+                    return Ok(());
+                }
                 self.files.insert(number, Arc::clone(&file));
                 file
             }

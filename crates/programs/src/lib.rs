@@ -12,10 +12,13 @@
 //! library (`crates/capi`) makes them a team on the memory that [`Layout`] describes. A Rust program forms its
 //! team by calling [`plurix::team::launch`].
 
+mod catalog;
+mod collector;
 mod error;
 mod executable;
 mod host;
 mod layout;
+mod memory;
 mod oom;
 mod output;
 mod record;
@@ -26,6 +29,7 @@ mod slots;
 mod submit;
 mod supervisor;
 
+pub use collector::{RETAINED_BYTES, RETAINED_JOBS};
 pub use error::ProgramError;
 pub use executable::{INTERFACE, Language, check as check_executable};
 pub use host::{Host, HostOptions};
@@ -34,5 +38,5 @@ pub use oom::OomWatch;
 pub use output::{Entry, MODELS, Output, Stream};
 pub use plurix::team::job::{EXCLUDED, LOST, RETRY, environment};
 pub use record::{Ending, Program, SEATS_MAX, State, cancel, find, finish, grow, list, poll};
-pub use slots::{WaitReporter, register};
+pub use slots::{WaitReporter, is_registered, register};
 pub use submit::{Submission, submit, submit_and};

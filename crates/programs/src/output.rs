@@ -12,6 +12,7 @@
 use plurix::team::Consistency;
 use plurix::{Ptr, Result, Station};
 
+use crate::catalog::{Block, PIECE_BYTES};
 use crate::record::{Page, record};
 use crate::{GLOBALS, Layout, OUTPUT_BYTES};
 
@@ -134,19 +135,31 @@ impl Output {
         self.is_over
     }
 
-    /// What has become certain since this was last asked, in order.
+    /// What has become certain since this was last asked, in order. After an error nothing is
+    /// consumed, so the call can be repeated, also with another station.
     pub fn read(&mut self, station: &mut Station) -> Result<Vec<Entry>> {
-        let mut entries = Vec::new();
-        if self.is_over {
-            return Ok(entries);
+        while !self.is_over {
+            let Some(now) = station.transaction(|tx| self.look(tx))? else {
+                break;
+            };
+            let mut next = self.clone();
+            let entries = next.advance(station, &now)?;
+            // The collector may have moved the output meanwhile, and freed what was being read.
+            let after = station.transaction(|tx| self.look(tx))?;
+            if after.is_some_and(|after| (after.memory, after.rest) == (now.memory, now.rest)) {
+                *self = next;
+                return Ok(entries);
+            }
         }
-        let Some(now) = station.transaction(|tx| self.look(tx))? else {
-            return Ok(entries);
-        };
+        Ok(Vec::new())
+    }
+
+    fn advance(&mut self, station: &mut Station, now: &Ends) -> Result<Vec<Entry>> {
+        let mut entries = Vec::new();
         if self.epoch != now.epoch {
             (self.epoch, self.read) = (now.epoch, Vec::new());
         }
-        self.read.resize(now.ends.len(), 0);
+        self.read.resize(now.layout.seats, 0);
         for (seat, end) in now.ends.iter().enumerate() {
             let read = &mut self.read[seat];
             if *end > *read {
@@ -166,6 +179,40 @@ impl Output {
         self.is_over = now.is_over;
         entries.sort_by_key(|entry| entry.order);
         Ok(entries)
+    }
+
+    /// Copies all output of a finished job into one block, in the format of the rest. Returns
+    /// `None` if the job's memory holds no output.
+    pub(crate) fn copy(station: &mut Station, number: u64) -> Result<Option<Block>> {
+        let now = station.transaction(|tx| Self::of(number).look(tx))?;
+        let Some(now) = now.filter(|now| now.ends.iter().any(|end| *end > 0)) else {
+            return Ok(None);
+        };
+        let length: usize = now.ends.iter().map(|end| REST_HEAD_BYTES + end).sum();
+        let block = Block::reserve(station, length + now.rest.len())?;
+        let mut offset = 0;
+        let mut append = |station: &mut Station, bytes: &[u8]| {
+            offset += bytes.len();
+            block.write(station, offset - bytes.len(), bytes)
+        };
+        for (seat, end) in now.ends.iter().copied().enumerate() {
+            append(station, &Self::rest_head(seat, 0, end))?;
+            let place = now.layout.output(seat).start - GLOBALS;
+            for start in (0..end).step_by(PIECE_BYTES) {
+                let piece = place + start..place + end.min(start + PIECE_BYTES);
+                let bytes = read_pages(station, now.memory, piece)?;
+                append(station, &bytes)?;
+            }
+        }
+        for start in (0..now.rest.len()).step_by(PIECE_BYTES) {
+            let piece = now
+                .rest
+                .range(start..now.rest.len().min(start + PIECE_BYTES));
+            let piece = piece.expect("it ends where the rest does");
+            let bytes = station.transaction(|tx| Ok(tx.get(piece)?.to_vec()))?;
+            append(station, &bytes)?;
+        }
+        Ok(Some(block))
     }
 
     fn look(&self, tx: &plurix::Transaction<'_>) -> Result<Option<Ends>> {
@@ -196,7 +243,7 @@ impl Output {
         }))
     }
 
-    fn read_rest(&self, mut bytes: &[u8], into: &mut Vec<Entry>) {
+    fn read_rest(&mut self, mut bytes: &[u8], into: &mut Vec<Entry>) {
         while let Some((head, behind)) = bytes.split_first_chunk::<REST_HEAD_BYTES>() {
             let number = |at: usize| {
                 let number = head[at..]
@@ -206,9 +253,13 @@ impl Output {
             };
             let (seat, begin, length) = (number(0), number(8), number(16));
             let entries = behind.get(..length).unwrap_or_default();
-            let read = self.read.get(seat).copied().unwrap_or(0);
+            let Some(read) = self.read.get_mut(seat) else {
+                return;
+            };
+            // Parts of one worker may overlap.
             let new = entries.get(read.saturating_sub(begin)..);
             Entry::read_all(new.unwrap_or_default(), into);
+            *read = begin.saturating_add(length).max(*read);
             bytes = behind.get(length..).unwrap_or_default();
         }
     }

@@ -1,7 +1,7 @@
 //! A program as the heap has it, and what its stations and its user change there.
 //!
 //! ```text
-//!  root "programs" ─► Directory      how many there were, and the first that may still run
+//!  root "programs" ─► Directory      how many there were
 //!  root "program/7" ─► Record ─┬─► executable, texts, input     written before the record exists
 //!                              ├─► memory                       of the program's processes, recovery lines in it
 //!                              ├─  claims                       which station runs which seat
@@ -13,6 +13,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use plurix::team::{Consistency, LineOptions, TeamError, job};
 use plurix::{CheckpointStrategy, Incarnation, Ptr, Result, Station, Transaction, plain};
 
+use crate::catalog::{self, Block};
 use crate::{Language, Layout, ProgramError};
 
 /// Most workers of a program: as many as a team has stations.
@@ -29,7 +30,7 @@ pub(crate) type Page = [u8; 4096];
 pub(crate) struct Directory {
     /// The newest one's number; zero if there never was one.
     pub(crate) last: u64,
-    /// All before this one have ended.
+    /// Unused; the [catalog](crate::catalog) lists the active jobs.
     pub(crate) first: u64,
 }
 
@@ -185,7 +186,7 @@ impl Record {
         };
         let every = Duration::from_nanos(self.line_every_ns);
         job::Settings {
-            name: format!("program-{}-{}", self.number, self.epoch),
+            name: team_name(self.number, self.epoch),
             stations: self.seats as u16,
             consistency: Consistency::ALL.get(self.models[1] as usize).copied(),
             common_memory: self.is_apart == 0,
@@ -205,6 +206,15 @@ impl Record {
 
 pub(crate) fn root(number: u64) -> String {
     format!("program/{number}")
+}
+
+/// The name of a job's team. It changes when the job restarts with more workers.
+pub(crate) fn team_name(number: u64, epoch: u64) -> String {
+    format!("program-{number}-{epoch}")
+}
+
+pub(crate) fn bytes_of(memory: Ptr<[Page]>) -> Ptr<[u8]> {
+    Ptr::slice_at(memory.offset(), (memory.len() * size_of::<Page>()) as u64)
 }
 
 /// The directory, once there was a program.
@@ -238,12 +248,14 @@ pub fn find(station: &mut Station, number: u64) -> std::result::Result<Program, 
     poll(station, number)
 }
 
-/// All programs, the oldest first.
+/// All jobs that have not expired, the oldest first.
 pub fn list(station: &mut Station) -> Result<Vec<Program>> {
     station.latest()?;
     station.transaction(|tx| {
-        let last = directory(tx)?.map_or(0, |directory| directory.last);
-        let records = (1..=last).filter_map(|number| record(tx, number).transpose());
+        let numbers = catalog::all(tx)?;
+        let records = numbers
+            .iter()
+            .filter_map(|number| record(tx, *number).transpose());
         records.map(|found| describe(tx, found?)).collect()
     })
 }
@@ -309,11 +321,14 @@ pub(crate) fn since_epoch() -> Duration {
 
 /// Like [`find`], without a round trip to the page server: for clients that poll.
 pub fn poll(station: &mut Station, number: u64) -> std::result::Result<Program, ProgramError> {
-    let found = station.transaction(|tx| {
-        let record = record(tx, number)?;
-        record.map(|record| describe(tx, record)).transpose()
-    })?;
-    found.ok_or(ProgramError::Unknown(number))
+    station.transaction(|tx| {
+        let last = directory(tx)?.map_or(0, |directory| directory.last);
+        Ok(match record(tx, number)? {
+            Some(record) => Ok(describe(tx, record)?),
+            None if (1..=last).contains(&number) => Err(ProgramError::Expired(number)),
+            None => Err(ProgramError::Unknown(number)),
+        })
+    })?
 }
 
 /// Ends a running job. Returns `false` if it had already ended.
@@ -321,26 +336,28 @@ pub fn poll(station: &mut Station, number: u64) -> std::result::Result<Program, 
 /// # Errors
 /// [`TeamError::Fenced`] if [`Ending::observer`] has been declared failed.
 pub fn finish(station: &mut Station, number: u64, ending: &Ending<'_>) -> Result<bool> {
-    let rest = match ending.rest {
-        [] => Ptr::null(),
-        rest => crate::submit::store(station, rest)?,
-    };
+    let rest = Block::upload(station, ending.rest)?;
     let state = match ending.failure {
         Some(_) => State::Failed,
         None => State::Ended,
     };
-    end(station, number, state, |tx, record| {
+    let ended = end(station, number, state, |tx, record| {
         // A takeover writes the record, so this transaction conflicts with it and checks again.
         if !tx.is_alive(ending.observer) {
             return Err(TeamError::Fenced.into());
         }
-        record.rest = rest;
+        record.rest = Block::adopt(rest, tx)?;
         record.exit_code = ending.exit_code.into();
         if let Some(failure) = ending.failure {
             record.failure = tx.alloc_slice_from(failure.as_bytes())?;
         }
         Ok(())
-    })
+    });
+    if let Some(rest) = rest.filter(|_| !matches!(ended, Ok(true))) {
+        // If this fails too, the block is freed when the session ends.
+        let _ = station.transaction(|tx| rest.abandon(tx));
+    }
+    ended
 }
 
 /// Ends a program from outside; returns whether it ran.
@@ -364,6 +381,7 @@ fn end(
             return Ok(false);
         }
         change(tx, &mut record)?;
+        job::State::close(tx, number)?;
         record.state = State::ALL.iter().position(|one| *one == state).unwrap_or(0) as u64;
         record.ended_ns = since_epoch().as_nanos() as u64;
         tx.set(at, record)?;
@@ -381,31 +399,17 @@ pub fn grow(station: &mut Station, number: u64, seats: usize) -> Result<()> {
         if record.is_running() && (record.seats as usize) < seats && seats <= SEATS_MAX {
             record.seats = seats as u64;
             record.epoch += 1;
-            record.memory = Ptr::null();
+            let memory = std::mem::take(&mut record.memory);
+            catalog::release(tx, bytes_of(memory), number)?;
         }
         Ok(())
     })
 }
 
 impl Program {
-    /// Gives the program its memory, unless it has some; returns it.
-    pub fn ensure_memory(&self, station: &mut Station) -> Result<Ptr<[[u8; 4096]]>> {
-        let pages = self.layout.whole().len() / size_of::<Page>();
-        station.transaction(|tx| {
-            let at = tx.root::<Record>(&root(self.number))?;
-            let record = *tx.get(at)?;
-            if !record.memory.is_null() {
-                return Ok(record.memory);
-            }
-            let memory = tx.alloc_slice::<Page>(pages)?;
-            tx.get_mut(at)?.memory = memory;
-            Ok(memory)
-        })
-    }
-
     /// What tells its team from that of any other program, and from those that it had with fewer seats.
     #[must_use]
     pub fn team(&self) -> String {
-        format!("program-{}-{}", self.number, self.epoch)
+        team_name(self.number, self.epoch)
     }
 }

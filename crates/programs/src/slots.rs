@@ -128,6 +128,37 @@ pub fn register(station: &mut Station, number: u64, seat: usize) -> Result<bool>
     })
 }
 
+/// Whether job `number` is running, and the transaction's session is the worker in slot `seat`.
+/// A worker that was declared failed must not touch the job's memory, which may have been reused.
+pub fn is_registered(tx: &Transaction<'_>, number: u64, seat: usize) -> Result<bool> {
+    let Some((at, slot)) = record(tx, number)?.zip(slots(tx, number)?.get(seat)) else {
+        return Ok(false);
+    };
+    Ok(tx.get(at)?.is_running() && slot.incarnation == tx.incarnation().0)
+}
+
+pub(crate) fn has_live_worker(tx: &Transaction<'_>, job: &Record) -> Result<bool> {
+    for seat in 0..(job.seats as usize).min(SEATS_MAX) {
+        if session(tx, job.number, seat)?.is_alive {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Frees the slots of a finished job.
+pub(crate) fn remove(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
+    let name = slots_root(number);
+    let Some(at) = tx.find_root::<[Slot]>(&name)? else {
+        return Ok(());
+    };
+    for slot in tx.get(at)?.to_vec() {
+        tx.free(slot.note)?;
+    }
+    tx.free(at)?;
+    tx.remove_root(&name)
+}
+
 /// What a job is waiting for, if anything.
 pub(crate) fn waiting(tx: &Transaction<'_>, record: &Record) -> Result<Option<String>> {
     if !record.is_running() {

@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use plurix::team::{Consistency, LineOptions, job};
 use plurix::zerocopy::FromZeros;
-use plurix::{Ptr, Result, Station, Transaction};
+use plurix::{ErrorKind, Result, Station, Transaction};
 
+use crate::catalog::{self, ACTIVE, Block};
 use crate::record::{Record, directory_mut, root, since_epoch};
 use crate::rust::NO_MODEL;
 use crate::{Language, ProgramError, SEATS_MAX, UNIT_BYTES, executable};
 
-/// Bytes written by one transaction; well below what a commit may carry.
-const PIECE_BYTES: usize = 1 << 20;
+/// Maximum number of sessions in which a submission is attempted.
+const ATTEMPTS_MAX: u32 = 5;
 /// The most memory of one kind: locks are named by addresses, of which there are so many.
 const MEMORY_BYTES_MAX: u64 = 12 << 30;
 
@@ -96,6 +97,13 @@ impl Texts {
         }
     }
 
+    /// Removes the environment from encoded texts. A finished job retains only its command.
+    pub(crate) fn without_environment(bytes: &[u8]) -> Vec<u8> {
+        let count = 4 + Self::read(bytes).arguments.len();
+        let texts = bytes.split_inclusive(|byte| *byte == 0);
+        texts.take(count).flatten().copied().collect()
+    }
+
     /// For people.
     pub(crate) fn command(&self) -> Vec<String> {
         let name = Path::new(&self.path).file_name().unwrap_or(&self.path);
@@ -141,19 +149,13 @@ pub fn submit_and(
     let language = executable::check(&submission.path, &bytes)?;
     let mut record = Record::new_zeroed();
     record.seats = seats as u64;
-    record.executable = store(station, &bytes)?;
     record.executable_sum = crc32fast::hash(&bytes).into();
-    record.texts = store(station, &Texts::write(submission, &path))?;
-    record.input = match &submission.input[..] {
-        [] => Ptr::null(),
-        input => store(station, input)?,
-    };
     (record.allocated_bytes, record.shared_bytes) = (memory_bytes, memory_bytes);
     record.models = submission.models.map(|model| model as u64);
     if language == Language::Rust {
         record.models[1] = submission.rust_model.map_or(NO_MODEL, |model| model as u64);
     }
-    let mut note = |tx: &mut Transaction<'_>, number| {
+    let note = |tx: &mut Transaction<'_>, number| {
         if language == Language::Rust {
             job::State::create(tx, number)?;
         }
@@ -169,32 +171,78 @@ pub fn submit_and(
         .is_some_and(LineOptions::is_blocking)
         .into();
     record.submitted_ns = since_epoch().as_nanos() as u64;
-    let number = station.transaction(|tx| {
+    let texts = Texts::write(submission, &path);
+    Ok(create(
+        station,
+        record,
+        [&bytes, &texts, &submission.input],
+        note,
+    )?)
+}
+
+/// Creates a job exactly once, even if the session is lost meanwhile, and returns its number.
+pub(crate) fn create(
+    station: &mut Station,
+    record: Record,
+    files: [&[u8]; 3],
+    mut note: impl FnMut(&mut Transaction<'_>, u64) -> Result<()>,
+) -> Result<u64> {
+    for _ in 1..ATTEMPTS_MAX {
+        match try_create(station, record, files, &mut note) {
+            Err(error) if matches!(error.kind(), ErrorKind::OutcomeUnknown | ErrorKind::NotRun) => {
+            }
+            result => return result,
+        }
+        // The old session has ended, so its last commit has either happened or never will.
+        station.latest()?;
+        let found = station.transaction(|tx| {
+            for number in catalog::all(tx)? {
+                if let Some(at) = crate::record::record(tx, number)?
+                    && tx.get(at)?.submitted_ns == record.submitted_ns
+                    && tx.get(at)?.executable_sum == record.executable_sum
+                {
+                    tx.durable();
+                    return Ok(Some(number));
+                }
+            }
+            Ok(None)
+        })?;
+        if let Some(number) = found {
+            return Ok(number);
+        }
+    }
+    try_create(station, record, files, note)
+}
+
+/// Uploads a job's executable, texts and input, then publishes its record under the next number.
+fn try_create(
+    station: &mut Station,
+    record: Record,
+    files: [&[u8]; 3],
+    mut note: impl FnMut(&mut Transaction<'_>, u64) -> Result<()>,
+) -> Result<u64> {
+    let executable = Block::upload(station, files[0])?;
+    let texts = Block::upload(station, files[1])?;
+    let input = Block::upload(station, files[2])?;
+    station.transaction(|tx| {
+        let mut active = catalog::active(tx)?;
         let directory = directory_mut(tx)?;
         directory.last += 1;
         let number = directory.last;
+        active.push(number);
+        catalog::write(tx, ACTIVE, &active)?;
         let mut record = record;
         record.number = number;
+        record.executable = Block::adopt(executable, tx)?;
+        record.texts = Block::adopt(texts, tx)?;
+        record.input = Block::adopt(input, tx)?;
         record.progress = tx.alloc(0)?;
         let record = tx.alloc(record)?;
         tx.set_root(&root(number), record)?;
         note(tx, number)?;
         tx.durable();
         Ok(number)
-    })?;
-    Ok(number)
-}
-
-/// Writes bytes into the heap, in as many transactions as it takes. If that is cut short they are lost room.
-pub(crate) fn store(station: &mut Station, bytes: &[u8]) -> Result<Ptr<[u8]>> {
-    let place = station.transaction(|tx| tx.alloc_slice::<u8>(bytes.len()))?;
-    for (index, piece) in bytes.chunks(PIECE_BYTES).enumerate() {
-        let start = index * PIECE_BYTES;
-        let part = place.range(start..start + piece.len());
-        let part = part.expect("pieces are parts of the whole");
-        station.transaction(|tx| tx.set_slice(part, piece))?;
-    }
-    Ok(place)
+    })
 }
 
 #[cfg(test)]

@@ -543,7 +543,10 @@ impl Scene {
                     assert!(self.offers.is_empty() && self.ended.contains(&offer.cut));
                 }
                 LineRequest::Load { run, .. } => self.asked.push(run),
-                LineRequest::Ask(_) | LineRequest::Name(_) => panic!("nobody wants to know"),
+                LineRequest::Ask(_)
+                | LineRequest::Name(_)
+                | LineRequest::Ping
+                | LineRequest::Discard(_) => panic!("nobody wants to know"),
             }
         }
     }

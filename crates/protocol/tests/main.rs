@@ -2,6 +2,7 @@
 
 mod checkpoints;
 mod copies;
+mod discard;
 mod durable;
 mod engine;
 mod harness;

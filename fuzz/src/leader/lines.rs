@@ -80,7 +80,10 @@ impl World {
                 assert!(pages.all(|page| page.0 < PAGES + WEAK), "pages of the heap");
             }
             LineAnswer::Taken(number) => assert!(*number <= newest, "it is in the log"),
-            LineAnswer::Refused(_) | LineAnswer::Lost(_) | LineAnswer::Pong => {}
+            LineAnswer::Refused(_)
+            | LineAnswer::Lost(_)
+            | LineAnswer::Pong
+            | LineAnswer::Discarded { .. } => {}
         }
     }
 }

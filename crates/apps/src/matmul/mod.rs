@@ -189,7 +189,7 @@ impl OptionProgram for Matmul {
 
     fn report(&self, found: &Outcome) -> Report {
         let mut report = Report::of(found.checksum).with("trace", found.trace);
-        report.verified = found.is_verified == 1;
+        report.verified = Some(found.is_verified == 1);
         report
     }
 }

@@ -150,7 +150,7 @@ impl OptionProgram for Radix {
 
     fn report(&self, found: &Outcome) -> Report {
         let mut report = Report::of(found.checksum).with("keys", self.options().count);
-        report.verified = found.disorder == 0;
+        report.verified = Some(found.disorder == 0);
         report
     }
 }

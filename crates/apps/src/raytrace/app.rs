@@ -305,7 +305,7 @@ impl App for Raytrace {
 pub(super) fn report(out: &Path, tile: u32, header: &SceneHeader, digest: [u8; 32]) -> Report {
     let Camera { width, height, .. } = header.camera;
     let digits = digest.iter().map(|byte| format!("{byte:02x}"));
-    Report::new(true)
+    Report::default()
         .with("image", out.display().to_string())
         .with("pixels", width as usize * height as usize)
         .with("tiles", tiles(width, height, tile).count())

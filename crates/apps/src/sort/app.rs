@@ -189,12 +189,11 @@ impl TeamProgram for TeamSort {
 
     fn judge(&self, found: &Found, verifies: bool) -> std::result::Result<Report, AppError> {
         let mut report = Report::of(found.checksum()).with("keys", found.output.keys);
-        report.verified = found.is_right();
-        if report.verified
-            && let Some(output) = &self.output
-        {
-            report.verified = output.finish(&found.input, verifies)?;
+        let mut is_right = found.is_right();
+        if is_right && let Some(output) = &self.output {
+            is_right = output.finish(&found.input, verifies)?;
         }
+        report.verified = Some(is_right);
         Ok(report)
     }
 }

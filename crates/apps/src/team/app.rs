@@ -123,7 +123,7 @@ where
             let begin = Instant::now();
             let is_same = self.serial() == *found;
             report = report.with("serial seconds", seconds(record::ns(begin.elapsed())));
-            report.verified &= is_same;
+            report.verified = Some(is_same && report.verified != Some(false));
         }
         Ok(report)
     }
@@ -287,7 +287,9 @@ impl<P: TeamProgram> App for TeamApp<P> {
         let found = record.found::<P::Output>();
         let found = found.ok_or(AppError::Unfinished { app: P::NAME })?;
         let mut report = self.program.judge(&found, !self.arguments.no_verify)?;
-        report.verified &= record.others == 0;
+        if record.others != 0 {
+            report.verified = Some(false);
+        }
         Ok(with_stations(report, &record, &reports))
     }
 }

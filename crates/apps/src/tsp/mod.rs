@@ -105,7 +105,7 @@ impl OptionProgram for Tsp {
         let mut report = Report::of(checksum.finish())
             .with("length", best.length)
             .with("tour", names.join(" "));
-        report.verified = is_complete && map.length(tour) == best.length;
+        report.verified = Some(is_complete && map.length(tour) == best.length);
         report
     }
 }
@@ -149,7 +149,7 @@ mod tests {
         for (cities, seed) in [(3, 1), (4, 2), (5, 3), (8, 4), (11, 5), (12, 6), (12, 7)] {
             let run = Tsp::new(TspOptions { cities, seed }).unwrap();
             let best = run.serial();
-            assert!(run.report(&best).verified, "{run:?}");
+            assert_eq!(run.report(&best).verified, Some(true), "{run:?}");
             assert_eq!(best.length, shortest(&run.map()), "{run:?}");
         }
     }

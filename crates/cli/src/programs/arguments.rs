@@ -25,7 +25,8 @@ pub(crate) fn sort_out(grammar: &Command, line: Vec<OsString>) -> Vec<OsString> 
     let program = command.find_subcommand("program");
     let known = options([Some(grammar), Some(command), program]);
     let takes_value = |word: &OsString| -> Option<bool> {
-        let word = word.to_str()?.strip_prefix("--")?;
+        let word = word.to_string_lossy();
+        let word = word.strip_prefix("--")?;
         match word.split_once('=') {
             Some((name, _)) => known.contains_key(name).then_some(false),
             None => known.get(word).copied(),
@@ -34,7 +35,7 @@ pub(crate) fn sort_out(grammar: &Command, line: Vec<OsString>) -> Vec<OsString> 
     let mut words = line[at + 1..].iter().cloned();
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
     while let Some(word) = words.next() {
-        let is_option = word.to_str().is_some_and(|word| word.starts_with('-'));
+        let is_option = word.as_encoded_bytes().starts_with(b"-");
         match takes_value(&word) {
             _ if word == "--" => {
                 theirs.extend(words);

@@ -15,13 +15,16 @@ pub(crate) use submit::{SubmitOptions, submit};
 use plurix::Station;
 
 use crate::contact::Contact;
-use crate::join::join;
+use crate::join::join_running;
 
 /// A station that looks at programs and works on none.
 fn observe(contact: &Contact) -> anyhow::Result<Station> {
+    Ok(join_running(&contact.address, &observer_options(contact)?)?)
+}
+
+fn observer_options(contact: &Contact) -> anyhow::Result<plurix::Options> {
     let mut options = plurix::Options::default();
     options.observer = true;
     options.credentials = contact.credentials()?;
-    options.patience = std::time::Duration::ZERO;
-    Ok(join(&contact.address, &options, |_| {})?)
+    Ok(options)
 }

@@ -1,17 +1,21 @@
 //! `plurix output`: what a program has printed, as far as no death can take it back.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
+use plurix::Station;
 use plurix_apps::program::print;
-use plurix_programs::{Output, State, find};
+use plurix_programs::{Output, Program, ProgramError, State, WaitReporter, find};
 
-use super::observe;
+use super::observer_options;
 use crate::contact::Contact;
+use crate::join::{is_lost_session, is_shutdown, join, join_running, report_wait};
 use crate::{Exit, output};
 
 /// Between two looks, if nothing is heard.
 const PERIOD: Duration = Duration::from_millis(100);
+/// Maximum number of consecutive sessions that are lost before they could read anything.
+const RECONNECTS_MAX: u32 = 20;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -36,27 +40,33 @@ pub(crate) struct OutputOptions {
 }
 
 pub(crate) fn output(options: &OutputOptions) -> anyhow::Result<Exit> {
-    let mut station = observe(&options.contact)?;
-    find(&mut station, options.number)?;
-    let mut printed = Output::of(options.number);
-    loop {
-        for entry in printed.read(&mut station)? {
-            if options.json {
-                let stream = format!("{:?}", entry.stream).to_lowercase();
-                let text = String::from_utf8_lossy(&entry.bytes);
-                output::line(serde_json::json!({ "stream": stream, "text": text }));
-            } else if print(entry.stream, &entry.bytes).is_err() {
-                // Who reads has gone away.
-                return Ok(Exit::Done);
+    let (address, session) = (
+        &options.contact.address,
+        observer_options(&options.contact)?,
+    );
+    let mut station = join_running(address, &session)?;
+    let mut reader = Reader {
+        options,
+        printed: Output::of(options.number),
+        submitted: None,
+        reconnects: 0,
+    };
+    let program = loop {
+        match reader.read(&mut station) {
+            Ok(Some(program)) => break program,
+            // The reader of the standard output has exited.
+            Ok(None) => return Ok(Exit::Done),
+            Err(ProgramError::Heap(error))
+                if (is_lost_session(&error) || is_shutdown(&error))
+                    && reader.reconnects < RECONNECTS_MAX =>
+            {
+                std::thread::sleep(PERIOD * reader.reconnects);
+                reader.reconnects += 1;
+                station = join(address, &session, report_wait)?;
             }
+            Err(error) => return Err(error.into()),
         }
-        if printed.is_over() || !options.follow {
-            break;
-        }
-        station.wait_for_news(PERIOD)?;
-        station.latest()?;
-    }
-    let program = find(&mut station, options.number)?;
+    };
     if let Some(failure) = &program.failure {
         output::note(failure);
     }
@@ -65,4 +75,44 @@ pub(crate) fn output(options: &OutputOptions) -> anyhow::Result<Exit> {
         (true, _) => Exit::Code(program.exit_code as u8),
         (false, _) => Exit::Done,
     })
+}
+
+/// The position in a job's output, which outlives a session.
+struct Reader<'o> {
+    options: &'o OutputOptions,
+    printed: Output,
+    /// Identifies the job: its number is reused if the heap is rolled back to before it.
+    submitted: Option<SystemTime>,
+    reconnects: u32,
+}
+
+impl Reader<'_> {
+    /// Prints the output, and returns the job's last state; `None` if nothing can be printed.
+    fn read(&mut self, station: &mut Station) -> Result<Option<Program>, ProgramError> {
+        let number = self.options.number;
+        let mut waits = WaitReporter::default();
+        loop {
+            let program = find(station, number)?;
+            if *self.submitted.get_or_insert(program.submitted) != program.submitted {
+                return Err(ProgramError::Unknown(number));
+            }
+            for entry in self.printed.read(station)? {
+                if self.options.json {
+                    let stream = format!("{:?}", entry.stream).to_lowercase();
+                    let text = String::from_utf8_lossy(&entry.bytes);
+                    output::line(serde_json::json!({ "stream": stream, "text": text }));
+                } else if print(entry.stream, &entry.bytes).is_err() {
+                    return Ok(None);
+                }
+            }
+            self.reconnects = 0;
+            if self.printed.is_over() || !self.options.follow {
+                return find(station, number).map(Some);
+            }
+            if let Some(report) = waits.report(number, program.waiting.as_deref()) {
+                output::note(report);
+            }
+            station.wait_for_news(PERIOD)?;
+        }
+    }
 }

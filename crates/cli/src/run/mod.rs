@@ -80,7 +80,7 @@ Examples:
   plurix run sor --stations 3 --iterations 5000 --kill 2@2s --spread
       the two that are left share the work of the third
 
-Exit codes: 0 verified, 1 failed or not verified, 2 wrong usage, 130 interrupted.";
+Exit codes: 0 success, 1 failure or wrong result, 2 wrong usage, 130 interrupted.";
 
 #[derive(Debug, Args)]
 #[command(
@@ -222,7 +222,7 @@ pub(crate) fn run(mut options: Options) -> anyhow::Result<Exit> {
             }
             Ok(if let Some(code) = summary.exit_code {
                 Exit::Code(code as u8)
-            } else if summary.verified {
+            } else if summary.verified != Some(false) {
                 Exit::Done
             } else {
                 output::note("error: the program's own check of its result failed");

@@ -10,12 +10,14 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail};
 use plurix::Status;
+use plurix_programs::OomWatch;
 use rustix::process::Signal;
 
 use super::event::Event;
@@ -31,6 +33,10 @@ const QUICK_FAILURES_MAX: u32 = 5;
 /// Maximum number of other consecutive quick exits. It is higher because a task that kills its
 /// station is abandoned after a few attempts, which ends the loop.
 const QUICK_DEATHS_MAX: u32 = 50;
+/// Number of OOM kills of one member at which the run stops. A process that lives for
+/// [`OOM_FORGIVEN_AFTER`] starts a new count.
+const OOM_KILLS_MAX: u32 = 3;
+const OOM_FORGIVEN_AFTER: Duration = Duration::from_secs(3600);
 /// Delay before the restart after the second quick exit. It doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(320);
@@ -56,6 +62,8 @@ pub(super) struct Slot {
     /// Earliest time for the next start, while there is no process.
     pub(super) restart_at: Option<Instant>,
     quick_deaths: u32,
+    oom: OomWatch,
+    oom_kills: u32,
     /// Since when the cluster has not listed this station.
     dropped_at: Option<Instant>,
     /// Since when, on an [`ActiveClock`](super::clock::ActiveClock), the process has been stopped.
@@ -107,6 +115,7 @@ impl Slot {
         (self.ready_at, self.restart_at) = (None, None);
         (self.dropped_at, self.stopped_at) = (None, None);
         self.last_line.clear();
+        self.oom = OomWatch::start();
         let process = Process::start(who, self.lives, program, arguments, events.clone());
         let program = program.display();
         let process =
@@ -126,6 +135,22 @@ impl Slot {
         let status = process.wait()?;
         let cause = if self.is_declared_failed {
             "declared failed".to_owned()
+        } else if status.signal() == Some(Signal::KILL.as_raw())
+            && !self.is_killed
+            && let Some(cause) = self.oom.cause()
+        {
+            self.oom_kills = if lived < OOM_FORGIVEN_AFTER {
+                self.oom_kills + 1
+            } else {
+                1
+            };
+            if self.oom_kills >= OOM_KILLS_MAX {
+                bail!(
+                    "{who} was killed {OOM_KILLS_MAX} times ({cause}); provide more memory, or use \
+                     a smaller problem or more hosts"
+                );
+            }
+            cause
         } else {
             cause(status)
         };

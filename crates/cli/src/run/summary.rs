@@ -24,7 +24,9 @@ pub(crate) struct Summary {
     /// The names of the facts, in the order to show them.
     #[serde(skip)]
     pub(super) order: Vec<String>,
-    pub(crate) verified: bool,
+    /// Whether the check of the result succeeded; absent if no check ran.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) verified: Option<bool>,
     /// With what the program has ended, if it was one of its own.
     #[serde(skip)]
     pub(crate) exit_code: Option<i32>,
@@ -133,17 +135,16 @@ impl Summary {
     pub(super) fn title(&self) -> String {
         let (app, stations, commits) = (self.app, self.stations, self.commits);
         let verified = match self.verified {
-            true => "verified",
-            false => "NOT VERIFIED",
+            Some(true) => "verified, ",
+            Some(false) => "NOT VERIFIED, ",
+            None => "",
         };
         let kills = match &self.chaos {
             Some(chaos) => format!("{} kills (seed {}), ", chaos.kills.len(), chaos.seed),
             None => String::new(),
         };
         let wall = show_duration(Duration::from_secs_f64(self.wall_s));
-        format!(
-            "plurix run {app}, {stations} stations: {verified}, {kills}{commits} commits, {wall}"
-        )
+        format!("plurix run {app}, {stations} stations: {verified}{kills}{commits} commits, {wall}")
     }
 }
 
@@ -158,8 +159,10 @@ impl fmt::Display for Summary {
             };
             (name.clone(), value)
         }));
-        let verified = if self.verified { "yes" } else { "NO" };
-        rows.push(("verified".to_owned(), verified.to_owned()));
+        if let Some(verified) = self.verified {
+            let verified = if verified { "yes" } else { "NO" };
+            rows.push(("verified".to_owned(), verified.to_owned()));
+        }
         let time = format!(
             "{} (set up {}, work {}, finish {})",
             seconds(self.wall_s),

@@ -8,7 +8,7 @@ use plurix::net::Address;
 use plurix::team::{self, TeamStatistics};
 use plurix::{Error, Station, Status};
 
-use crate::join::{is_away, is_lost_session, is_shutdown, join};
+use crate::join::{is_away, is_lost_session, is_shutdown, join, join_running};
 
 /// The thread has so long to leave the cluster in order; it may be waiting for the page server.
 const FAREWELL: Duration = Duration::from_millis(300);
@@ -47,8 +47,7 @@ impl Observer {
     /// Joins the cluster.
     pub(crate) fn join(address: Address, mut options: plurix::Options) -> plurix::Result<Self> {
         options.observer = true;
-        options.join_timeout = Duration::ZERO;
-        let station = Station::join(&address, options.clone())?;
+        let station = join_running(&address, &options)?;
         Ok(Self {
             address,
             options,

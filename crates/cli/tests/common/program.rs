@@ -71,7 +71,7 @@ impl Program {
             (progress.is_finished() || more).then_some(!progress.is_finished())
         }) {}
         let report = self.app.finish(&mut self.observer).unwrap();
-        assert!(report.verified, "{report:?}");
+        assert_eq!(report.verified, Some(true), "{report:?}");
         report
     }
 }

@@ -211,6 +211,9 @@ pub enum ErrorKind {
     /// The page server could not take a checkpoint; those before it, and the heap, are as they were.
     #[error("no checkpoint was taken: {0}")]
     NoCheckpoint(String),
+    /// The page server did not [discard](crate::Station::discard) memory in time.
+    #[error("the page server did not release unused memory: {0}; try again later")]
+    NotDiscarded(String),
     /// The page server's log has had no room for a while.
     #[error("the page server's log is full; make room on its disk and try again")]
     LogFull,

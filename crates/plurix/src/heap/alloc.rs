@@ -60,10 +60,22 @@ impl Transaction<'_> {
     /// Makes a slice of `count` values, at least one, that are whatever lay there before: for who writes
     /// each of them before reading it.
     pub(crate) fn alloc_slice_unset<T: Plain>(&mut self, count: usize) -> Result<Ptr<[T]>> {
-        let block = self.allocate(shape::<T>(count)?)?;
-        let ptr = Ptr::slice_at(block.offset(), count as u64);
+        let ptr = self.reserve_slice(count)?;
         self.prefetch(ptr);
         Ok(ptr)
+    }
+
+    /// Allocates `count` values with unspecified contents, without touching their pages. Write each
+    /// value before reading it, or zero them with [`Station::discard`](crate::Station::discard).
+    ///
+    /// # Errors
+    /// [`ErrorKind::OutOfMemory`] if there is no room; the transaction can continue.
+    pub fn reserve_slice<T: Plain>(&mut self, count: usize) -> Result<Ptr<[T]>> {
+        if count == 0 {
+            return Ok(empty_slice());
+        }
+        let block = self.allocate(shape::<T>(count)?)?;
+        Ok(Ptr::slice_at(block.offset(), count as u64))
     }
 
     /// Puts a copy of `values` into the heap.

@@ -165,6 +165,8 @@ pub struct State {
     pub chunks: HeapVec<Chunk>,
     /// Total size of the chunks, in bytes.
     pub(super) bytes: u64,
+    /// Nonzero once the job has ended.
+    is_closed: u64,
     /// How far the output of each worker has been published. The last entry is for the output
     /// before the call of `launch`.
     pub(super) published: [Position; TEAM_MAX as usize + 1],
@@ -197,7 +199,16 @@ impl State {
         tx.find_root(&Self::root(job))
     }
 
-    /// Sets the session of a slot. Returns `false` if the job has no state.
+    /// Refuses further sessions when the job ends, so that a late process cannot create its team
+    /// again after it was removed.
+    pub fn close(tx: &mut Transaction<'_>, job: u64) -> Result<()> {
+        if let Some(state) = Self::find(tx, job)? {
+            tx.get_mut(state)?.is_closed = 1;
+        }
+        Ok(())
+    }
+
+    /// Sets the session of a slot. Returns `false` if the job has ended or has no state.
     pub fn set_session(
         tx: &mut Transaction<'_>,
         job: u64,
@@ -207,6 +218,9 @@ impl State {
         let Some(state) = Self::find(tx, job)? else {
             return Ok(false);
         };
+        if tx.get(state)?.is_closed != 0 {
+            return Ok(false);
+        }
         *tx.get_mut(state)?
             .sessions
             .get_mut(slot)

@@ -17,15 +17,16 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use plurix_net::FOREVER;
+use plurix_wire::message::PageRun;
 use plurix_wire::message::peer::TEAM_MAX;
-use plurix_wire::{Incarnation, PAGE_BYTES, TeamId};
+use plurix_wire::{Incarnation, PAGE_BYTES, PageNumber, TeamId};
 use tracing::warn;
 use zerocopy::FromZeros;
 
 use super::fingerprint::Fingerprint;
-use super::record::{self, Formation};
+use super::record;
 use super::run::data_name;
-use super::{TeamError, TeamOptions, form, statistics, steps, transactional};
+use super::{TeamError, TeamOptions, statistics, steps, transactional};
 use crate::error::{ErrorKind, Result, is_of_station};
 use crate::plain::Plain;
 use crate::ptr::{Pointee, Ptr};
@@ -323,22 +324,24 @@ fn free(station: &mut Station, name: &str, id: TeamId) -> Result<()> {
     })
 }
 
-/// Makes the page server drop a checkpoint that is still being uploaded, which would otherwise
-/// overwrite the freed regions. Starting a new membership epoch has that effect.
-fn discard_checkpoints(station: &Station, name: &str, id: TeamId) -> Result<()> {
-    let formation = Formation {
-        rank: 0,
-        key: 0,
-        addresses: Vec::new(),
-        incarnations: vec![station.incarnation()],
-        team: id,
-    };
-    let client = form::line_client(station, &formation, &TeamOptions::new(name));
-    match client.map(|client| client.ask()) {
-        // The page server starts the epoch even if it has forgotten the team's checkpoint.
-        None | Some(Ok(_) | Err(TeamError::LineLost(_))) => Ok(()),
-        Some(Err(error)) => Err(error.into()),
+/// Makes the page server forget the run's checkpoint, drop one that is still being uploaded, and
+/// release the pages of the regions that the run owns.
+fn discard_checkpoints(station: &mut Station, name: &str, id: TeamId) -> Result<()> {
+    let is_current = |tx: &Transaction<'_>| Ok(self::id(tx, name)? == Some(id));
+    station.discard_run(Some(id), PageRun::new(PageNumber(0), 0), is_current)?;
+    let regions = station.transaction(|tx| match find(tx, name)? {
+        Some(run) if is_current(tx)? => {
+            let adopted = tx.get(run)?.adopted;
+            let regions = record::regions(tx, name)?.into_iter().flatten().enumerate();
+            let owned = regions.filter(|(index, _)| adopted & 1 << index == 0);
+            Ok(owned.map(|(_, region)| region.run()).collect())
+        }
+        _ => Ok(Vec::new()),
+    })?;
+    for run in regions {
+        station.discard_run(None, run, is_current)?;
     }
+    Ok(())
 }
 
 /// Removes the root `name` and frees its block, if there is such a root.

@@ -25,6 +25,7 @@ mod checkpoint;
 mod commit;
 mod conflict_counts;
 mod copies;
+mod discard;
 mod durable;
 mod history;
 mod insight;

@@ -35,7 +35,7 @@ use crate::{ConnectionId, Time};
 use plurix_wire::{CommitNumber, Incarnation, PAGE_BYTES, PageBytes, PageNumber, TeamId, WriteSet};
 
 /// Of so many teams it is known how they go on from their newest lines, and which formation is the newest.
-/// Most of them have ended; nobody asks for their lines any more, but the leader does not know which.
+/// A team that is removed does not count.
 pub(super) const TEAMS_MAX: usize = 1024;
 
 /// Once lines have changed so many pages, 16 MiB, a checkpoint is taken behind the next one, though none is due.
@@ -55,6 +55,8 @@ pub(super) struct RecoveryLines {
     formations: BTreeMap<TeamId, u64>,
     /// The newest line of each that will not be complete: who offers a part of it later hears that at once.
     given_up: BTreeMap<TeamId, (u64, u32)>,
+    /// The commit of this leader's newest [discard](super::discard).
+    pub(super) last_discard: CommitNumber,
 }
 
 /// A line of which not all parts have come.
@@ -103,6 +105,12 @@ impl RecoveryLines {
         }
     }
 
+    pub(super) fn remove(&mut self, team: TeamId) {
+        if let Some(number) = self.newest.remove(&team) {
+            self.states.remove(&number);
+        }
+    }
+
     /// The newest line of a team, if there is one.
     fn find(&self, team: TeamId) -> Result<Option<RecoveryLine>, LineRefusal> {
         let Some(number) = self.newest.get(&team).copied() else {
@@ -118,7 +126,7 @@ impl RecoveryLines {
         self.newest.values().copied().max().unwrap_or_default()
     }
 
-    fn number(&self, team: TeamId) -> CommitNumber {
+    pub(super) fn number(&self, team: TeamId) -> CommitNumber {
         self.newest.get(&team).copied().unwrap_or_default()
     }
 
@@ -237,6 +245,10 @@ impl Leader {
                     Err(refusal) => self.answer(connection, LineAnswer::Lost(refusal)),
                 };
             }
+            LineRequest::Discard(request) => {
+                let answer = self.discard(now, &request);
+                return self.answer(connection, answer);
+            }
             LineRequest::Withdraw(offer) => {
                 return self.give_up_line(&offer);
             }
@@ -261,8 +273,8 @@ impl Leader {
         }
     }
 
-    /// A team begins. Nothing that was handed over before is taken any more.
-    fn begin_formation(&mut self, connection: ConnectionId, team: TeamId) {
+    /// Starts and returns a new formation. Nothing that was handed over before is taken any more.
+    pub(super) fn fence_team(&mut self, team: TeamId) -> u64 {
         if !canary::strikes(Canary::OldFormation) {
             self.abandon(team);
         }
@@ -271,7 +283,12 @@ impl Leader {
         let formation = self.term.0 << 32 | u64::from(lines.asked);
         keep(&mut lines.formations, team, formation);
         lines.given_up.remove(&team);
-        let answer = match lines.find(team) {
+        formation
+    }
+
+    fn begin_formation(&mut self, connection: ConnectionId, team: TeamId) {
+        let formation = self.fence_team(team);
+        let answer = match self.recovery_lines.find(team) {
             Ok(line) => LineAnswer::Newest { formation, line },
             Err(refusal) => LineAnswer::Lost(refusal),
         };
@@ -339,7 +356,7 @@ impl Leader {
         offer: &Offer,
     ) -> Checked {
         let is_sound = (1..=TEAM_MAX).contains(&offer.size) && offer.rank.0 < offer.size;
-        if !is_sound {
+        if !is_sound || offer.team == super::discard::DISCARDS {
             return Err(LineRefusal::Malformed);
         }
         // Who offers a part of a later line knows that the one before has come to nothing.
@@ -449,6 +466,10 @@ impl Leader {
         self.counters.commits += 1;
         self.recovery_lines
             .insert(team, RecoveryLine { number, state });
+        self.checkpoint_after_line(now);
+    }
+
+    pub(super) fn checkpoint_after_line(&mut self, now: Time) {
         // Most of the log are lines now. To read short ones again takes less than to make a checkpoint of each. But where
         // the log lacks bytes of other commits, it is of no use behind the newest checkpoint.
         let is_long = self.pages.freezing.changed() >= UNFOLDED_PAGES_MAX;
@@ -458,7 +479,12 @@ impl Leader {
     }
 
     /// Transactions do not read weak pages, but may have fetched them with their neighbours.
-    fn tell_holders(&mut self, number: CommitNumber, page: PageNumber, image: &PageBytes) {
+    pub(super) fn tell_holders(
+        &mut self,
+        number: CommitNumber,
+        page: PageNumber,
+        image: &PageBytes,
+    ) {
         let holders = self.pages.holders(page).to_vec();
         if holders.is_empty() {
             return;
@@ -527,49 +553,4 @@ pub(super) fn keep<V: Copy + Ord>(notes: &mut BTreeMap<TeamId, V>, team: TeamId,
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_oldest_line_of_very_many_is_forgotten_and_not_taken_for_none() {
-        let mut lines = RecoveryLines::default();
-        let line = |number: u64| RecoveryLine {
-            number: CommitNumber(number),
-            state: vec![7],
-        };
-        let teams = TEAMS_MAX as u64;
-        // The first team has the newest line, and the second one the oldest.
-        (0..teams).for_each(|team| lines.insert(TeamId(team), line(team + 1)));
-        lines.insert(TeamId(0), line(teams + 1));
-        assert_eq!(lines.find(TeamId(1)), Ok(Some(line(2))));
-        lines.insert(TeamId(teams), line(teams + 2));
-        let forgotten = Err(LineRefusal::OtherLine(CommitNumber(2)));
-        assert_eq!(lines.find(TeamId(1)), forgotten);
-        assert_eq!(lines.find(TeamId(0)), Ok(Some(line(teams + 1))));
-        assert_eq!(lines.find(TeamId(2)), Ok(Some(line(3))));
-        assert_eq!(lines.find(TeamId(teams + 1)), Ok(None));
-
-        // What the next leader has of it is the same.
-        let mut next = RecoveryLines::default();
-        for (team, number, state) in lines.newest() {
-            let state = state.to_vec();
-            next.insert(team, RecoveryLine { number, state });
-        }
-        assert_eq!(next.find(TeamId(1)), forgotten);
-        assert_eq!(next.find(TeamId(2)), Ok(Some(line(3))));
-
-        // Who has gone on from it still has its number, and adds the next line to it.
-        assert_eq!(next.number(TeamId(1)), CommitNumber(2));
-        next.insert(TeamId(1), line(teams + 3));
-        assert_eq!(next.find(TeamId(1)), Ok(Some(line(teams + 3))));
-    }
-
-    #[test]
-    fn the_oldest_note_of_very_many_is_forgotten() {
-        let mut notes = BTreeMap::new();
-        let teams = TEAMS_MAX as u64;
-        (0..=teams).for_each(|team| keep(&mut notes, TeamId(teams - team), team));
-        assert_eq!(notes.len(), TEAMS_MAX);
-        assert!(!notes.contains_key(&TeamId(teams)));
-    }
-}
+mod tests;

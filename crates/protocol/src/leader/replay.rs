@@ -7,6 +7,7 @@ use plurix_wire::message::recovery_line::RecoveryLine;
 use plurix_wire::record::{Body, Record, Stamp};
 use plurix_wire::{CommitNumber, Generation, PageBytes, PageNumber, TeamId, Term};
 
+use super::discard::DISCARDS;
 use super::history::History;
 use super::line_log::LineLog;
 use super::members::{Link, MemberState};
@@ -155,9 +156,17 @@ impl Leader {
             if !self.pages.contains(page) {
                 return Err(ReplayError::BeyondHeap { found });
             }
-            self.pages.replace(found, page, Arc::new(bytes));
+            if team == DISCARDS {
+                self.pages.discard(found, page);
+            } else {
+                self.pages.replace(found, page, Arc::new(bytes));
+            }
         }
         self.number = found;
+        if team == DISCARDS {
+            self.forget_team(state);
+            return Ok(());
+        }
         let (number, state) = (found, state.to_vec());
         self.recovery_lines
             .insert(team, RecoveryLine { number, state });

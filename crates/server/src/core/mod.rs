@@ -219,6 +219,9 @@ impl<D: Disk> Core<D> {
     /// # Errors
     /// [`ServerError`] if the page server cannot go on; commits that were not answered are then unknown.
     pub fn poll(&mut self, now: Time) -> Result<Option<Output>, ServerError> {
+        if self.leader.should_trim_memory() {
+            plurix_memory::release_freed_memory();
+        }
         while self.outputs.is_empty()
             && let Some(command) = self.leader.poll()
         {

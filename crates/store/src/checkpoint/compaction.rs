@@ -4,6 +4,8 @@
 //! As the cleaner of a log-structured file system (Rosenblum and Ousterhout 1992), it empties the
 //! image with the smallest share of live pages. It begins when the chain has twice as many pages as
 //! the heap, so that what it carries is no more than what it frees, or when there are too many images.
+//! A large image that is mostly dead is emptied in any case: discarded pages stay live as entries
+//! without bytes, so counting pages would never free their old contents.
 //! One checkpoint carries a bounded number of pages: nobody waits for a large image to be emptied.
 
 use std::sync::RwLock;
@@ -22,6 +24,8 @@ use crate::manifest::{ImageRecord, Manifest};
 const IMAGES_MAX: usize = 32;
 /// Pages that a chain may have beyond twice those of the heap.
 const SLACK_PAGES: u64 = 4096;
+/// Bytes that an image may have beyond four times those of its live pages.
+const SLACK_BYTES: u64 = 16 << 20;
 /// Pages that a checkpoint may carry beyond twice those that changed.
 const BUDGET_PAGES: u64 = 1024;
 
@@ -43,6 +47,7 @@ pub(super) fn carry(
             .map(|image| Link {
                 image,
                 live: locations.live_in(image.id),
+                live_bytes: locations.live_bytes_in(image.id),
             })
             .collect()
     };
@@ -69,6 +74,7 @@ pub(super) fn carry(
 struct Link<'a> {
     image: &'a ImageRecord,
     live: u64,
+    live_bytes: u64,
 }
 
 /// The image to be emptied next, by its place in the chain.
@@ -83,6 +89,10 @@ fn victim(chain: &[Link<'_>]) -> Option<usize> {
             (a.live * b.image.entries).cmp(&(b.live * a.image.entries))
         };
         return places.min_by(by_share);
+    }
+    let is_mostly_dead = |link: &Link<'_>| link.image.bytes > 4 * link.live_bytes + SLACK_BYTES;
+    if let Some(place) = chain.iter().position(is_mostly_dead) {
+        return Some(place);
     }
     // The image being written is one more.
     (chain.len() >= IMAGES_MAX)
@@ -126,12 +136,32 @@ mod tests {
         let records = [record(1, 20_000), record(2, 10_000), record(3, 100)];
         let chain = |live: [u64; 3]| -> Vec<Link<'_>> {
             let links = records.iter().zip(live);
-            links.map(|(image, live)| Link { image, live }).collect()
+            links
+                .map(|(image, live)| Link {
+                    image,
+                    live,
+                    live_bytes: 0,
+                })
+                .collect()
         };
         assert_eq!(victim(&chain([20_000, 10_000, 100])), None);
         assert_eq!(victim(&chain([12_000, 1_000, 50])), None);
         assert_eq!(victim(&chain([9_000, 1_000, 50])), Some(1));
         assert_eq!(victim(&chain([0, 1_000, 50])), Some(0));
+    }
+
+    #[test]
+    fn an_image_whose_pages_were_discarded_is_emptied() {
+        let (mut old, mut zeros) = (record(1, 100_000), record(2, 100_000));
+        (old.bytes, zeros.bytes) = (400 << 20, 2 << 20);
+        let link = |image, live, live_bytes| Link {
+            image,
+            live,
+            live_bytes,
+        };
+        let chain = [link(&old, 10, 40 << 10), link(&zeros, 100_000, 2 << 20)];
+        assert_eq!(victim(&chain), Some(0));
+        assert_eq!(victim(&chain[1..]), None);
     }
 
     #[test]
@@ -142,6 +172,7 @@ mod tests {
             .map(|image| Link {
                 image,
                 live: if image.id.0 == 9 { 3 } else { 50 },
+                live_bytes: 0,
             })
             .collect();
         assert_eq!(victim(&chain), Some(8));

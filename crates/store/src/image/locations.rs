@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use plurix_wire::{CheckpointId, PageNumber};
 
-use super::format::{Blob, Entry};
+use super::format::{Blob, ENTRY_BYTES, Entry};
 
 const CHUNK_PAGES: usize = 512;
 
@@ -20,7 +20,25 @@ struct Location {
 #[derive(Debug, Default)]
 pub(crate) struct Locations {
     chunks: Vec<Option<Box<[Location; CHUNK_PAGES]>>>,
-    live: BTreeMap<CheckpointId, u64>,
+    live: BTreeMap<CheckpointId, Live>,
+}
+
+/// The pages that an image serves, and the bytes that they take in it.
+#[derive(Debug, Default)]
+struct Live {
+    pages: u64,
+    bytes: u64,
+}
+
+impl Live {
+    fn add(&mut self, pages: u64, bytes: u64) {
+        self.pages += pages;
+        self.bytes += bytes;
+    }
+}
+
+fn bytes_of(blob: Blob) -> u64 {
+    u64::from(blob.length) + ENTRY_BYTES as u64
 }
 
 impl Locations {
@@ -37,30 +55,38 @@ impl Locations {
             image,
             blob: entry.blob,
         };
-        let before = std::mem::replace(self.place(entry.page), location).image;
-        if before != CheckpointId(0) {
-            let live = self.live.get_mut(&before).expect("it serves this page");
-            *live -= 1;
-            if *live == 0 {
-                self.live.remove(&before);
+        let before = std::mem::replace(self.place(entry.page), location);
+        if before.image != CheckpointId(0) {
+            let live = self
+                .live
+                .get_mut(&before.image)
+                .expect("it serves this page");
+            live.pages -= 1;
+            live.bytes -= bytes_of(before.blob);
+            if live.pages == 0 {
+                self.live.remove(&before.image);
             }
         }
-        *self.live.entry(image).or_default() += 1;
+        self.live
+            .entry(image)
+            .or_default()
+            .add(1, bytes_of(entry.blob));
     }
 
     /// As [`set`](Self::set) of each entry whose page is not stored elsewhere already. A large heap
     /// has many, so they are counted together.
     pub(crate) fn add_older(&mut self, image: CheckpointId, entries: &[Entry]) {
-        let mut added = 0;
+        let (mut added, mut bytes) = (0, 0);
         for entry in entries {
             let place = self.place(entry.page);
             if place.image == CheckpointId(0) {
                 (place.image, place.blob) = (image, entry.blob);
                 added += 1;
+                bytes += bytes_of(entry.blob);
             }
         }
         if added > 0 {
-            *self.live.entry(image).or_default() += added;
+            self.live.entry(image).or_default().add(added, bytes);
         }
     }
 
@@ -76,12 +102,17 @@ impl Locations {
 
     /// Pages that `image` serves.
     pub(crate) fn live_in(&self, image: CheckpointId) -> u64 {
-        self.live.get(&image).copied().unwrap_or(0)
+        self.live.get(&image).map_or(0, |live| live.pages)
+    }
+
+    /// Bytes of `image` that belong to the pages it serves.
+    pub(crate) fn live_bytes_in(&self, image: CheckpointId) -> u64 {
+        self.live.get(&image).map_or(0, |live| live.bytes)
     }
 
     /// All stored pages.
     pub(crate) fn len(&self) -> u64 {
-        self.live.values().sum()
+        self.live.values().map(|live| live.pages).sum()
     }
 
     /// All stored pages, ascending.

@@ -50,6 +50,19 @@ pub enum LineRequest {
     Withdraw(Offer),
     /// Checks that the connection works. Answered by [`LineAnswer::Pong`].
     Ping,
+    /// Resets pages to zeros and releases their storage. Answered by [`LineAnswer::Discarded`].
+    Discard(Discard),
+}
+
+/// A request to release memory that is no longer used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Discard {
+    /// A finished team whose checkpoint is forgotten, along with any that is being uploaded.
+    pub team: Option<TeamId>,
+    /// The pages. Unlike other runs, this one may be empty.
+    pub run: PageRun,
+    /// A commit at which the sender knew the pages to be unused. Newer pages are not discarded.
+    pub snapshot: CommitNumber,
 }
 
 /// Consecutive pages, and a digest of the bytes of each.
@@ -141,6 +154,13 @@ pub enum LineAnswer {
     Lost(LineRefusal),
     /// The answer to [`LineRequest::Ping`].
     Pong,
+    /// The result of one [`LineRequest::Discard`]. The sender repeats it for the remaining pages.
+    Discarded {
+        /// Number of pages at the start of the run that are now zero.
+        pages: u32,
+        /// All discards so far are in the log, so they survive a change of leader.
+        is_settled: bool,
+    },
 }
 
 /// A state that a team can go back to.

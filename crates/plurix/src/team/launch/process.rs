@@ -150,7 +150,7 @@ impl Process {
         };
         station.latest()?;
         if !station.transaction(|tx| State::set_session(tx, job, slot, session))? {
-            restart(LOST, "the job has been removed");
+            restart(LOST, "the job has ended");
         }
         let console = Console::new(job)?;
         console.publish(&mut side, STARTUP, 0)?;

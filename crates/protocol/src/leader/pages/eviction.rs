@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use plurix_wire::CommitNumber;
 
+use super::discarding::is_discarded;
 use super::{CHUNK_PAGES, PageTable, page_at};
 
 /// Entries looked at in one go.
@@ -54,7 +55,8 @@ impl PageTable {
             let entry = &mut chunk[hand % CHUNK_PAGES];
             let is_used = std::mem::take(&mut *entry.image.is_used);
             let bytes = entry.image.bytes.as_ref();
-            let is_alone = bytes.is_some_and(|bytes| Arc::strong_count(bytes) == 1);
+            let is_alone =
+                bytes.is_some_and(|bytes| Arc::strong_count(bytes) == 1 || is_discarded(bytes));
             let is_stored = entry.last_write.number <= durable;
             if is_alone && !is_used && is_stored && !self.loading.contains(page_at(hand)) {
                 entry.image.bytes = None;

@@ -9,11 +9,13 @@
 //! | `loading` | Which pages are on their way from disk, and for whom? |
 //! | `keepers` | Which pages have their newest bytes at a station? |
 //! | `eviction` | Which page leaves memory? |
+//! | `discarding` | Which pages were reset to zeros, and take no memory? |
 //! | `freezing` | What does the running checkpoint still need? |
 //!
 //! Of a page that came with the checkpoint a leader started from, the cut counts as the commit that wrote
 //! it.
 
+mod discarding;
 mod eviction;
 mod freezing;
 mod holders;
@@ -66,6 +68,8 @@ pub(crate) struct PageTable {
     /// Pages of the heap.
     limit: u64,
     written: u64,
+    /// Images that discards have released since memory was last returned to the system.
+    pub(crate) discarded: u64,
     /// The cut of the checkpoint that the leader started from.
     base: CommitNumber,
     disk: OnDisk,
@@ -83,6 +87,7 @@ impl PageTable {
             line_writers: LineWriters::new(settings.recent_pages),
             limit: settings.heap_bytes / PAGE_BYTES as u64,
             written: 0,
+            discarded: 0,
             base: CommitNumber(0),
             disk: OnDisk {
                 stored: PageSet::default(),
@@ -276,6 +281,7 @@ impl Hash for PageTable {
             line_writers,
             limit: _,
             written: _,
+            discarded: _,
             base,
             disk,
             loading,

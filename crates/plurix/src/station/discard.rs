@@ -1,0 +1,148 @@
+//! Resets large blocks of the heap to zeros without transferring their pages, and releases the
+//! page server's memory and disk space for them.
+
+use std::time::{Duration, Instant};
+
+use plurix_net::handshake::{Client, ConnectError};
+use plurix_net::{Connection, FOREVER, Route};
+use plurix_wire::message::recovery_line::{Discard, LineAnswer, LineRequest};
+use plurix_wire::message::{Life, PageRun, ToLeader, ToStation};
+use plurix_wire::{PAGE_BYTES, PageNumber, TeamId};
+
+use super::Station;
+use crate::admin::exchange;
+use crate::error::{ErrorKind, Result};
+use crate::ptr::Ptr;
+use crate::session::HANDSHAKE_MAX;
+use crate::transaction::Transaction;
+
+/// A connection that has not answered after this time is replaced.
+const ANSWER_MAX: Duration = Duration::from_secs(3);
+/// Bounds of the back-off while the page server makes no progress.
+const PAUSE_MIN: Duration = Duration::from_micros(200);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+
+impl Station {
+    /// Resets the whole pages within `memory` to zeros, and makes the page server release their
+    /// storage. The cost depends on the pages that were written, not on the length of `memory`.
+    /// Use it before freeing a large block, or after [`Transaction::reserve_slice`].
+    ///
+    /// This is not a transaction: after an error or a crash, only some pages may be zero. The call
+    /// can be repeated, also concurrently. `is_owned` runs before each batch of pages and must
+    /// return `true` only while the block is allocated and unused. Do not use or free the block
+    /// until one call has returned `true`. Returns `false` as soon as `is_owned` does.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotDiscarded`] after [`Options::patience`](crate::Options::patience) without
+    /// progress; otherwise as [`transaction`](Self::transaction).
+    pub fn discard(
+        &mut self,
+        memory: Ptr<[u8]>,
+        is_owned: impl FnMut(&Transaction<'_>) -> Result<bool>,
+    ) -> Result<bool> {
+        let (page_bytes, offset) = (PAGE_BYTES as u64, memory.offset());
+        let bytes = memory.len() as u64;
+        if offset.saturating_add(bytes) > self.heap_bytes() || self.reached.is_none() {
+            let why = "the block is outside the heap, or the page server has no address";
+            return Err(ErrorKind::NotDiscarded(why.to_owned()).into());
+        }
+        let first = offset.div_ceil(page_bytes);
+        let count = ((offset + bytes) / page_bytes).saturating_sub(first);
+        let run = PageRun::new(PageNumber(first as u32), count as u32);
+        self.discard_run(None, run, is_owned)
+    }
+
+    /// Like [`discard`](Self::discard). The page server first forgets the checkpoint of `team`, and
+    /// drops any that is still being uploaded. Without a route to the page server there are no
+    /// checkpoints, and nothing is discarded.
+    pub(crate) fn discard_run(
+        &mut self,
+        team: Option<TeamId>,
+        run: PageRun,
+        mut is_owned: impl FnMut(&Transaction<'_>) -> Result<bool>,
+    ) -> Result<bool> {
+        let Some(route) = self.reached.clone() else {
+            return Ok(true);
+        };
+        let patience = self.shared.driver().options().patience.min(FOREVER);
+        let (mut connection, mut done, mut progressed) = (None, 0, Instant::now());
+        loop {
+            self.latest()?;
+            // In invalidate mode, the commit that gave up the block could die with this station.
+            let owes_changes = self.shared.driver().machine.owes_changes();
+            let owned = self.transaction(|tx| {
+                if owes_changes {
+                    tx.durable();
+                }
+                let life = Life::new(tx.incarnation(), tx.generation());
+                Ok(is_owned(tx)?.then(|| (life, tx.snapshot())))
+            })?;
+            let Some((life, snapshot)) = owned else {
+                return Ok(false);
+            };
+            let first = PageNumber(run.first.0.saturating_add(done));
+            let request = LineRequest::Discard(Discard {
+                team,
+                run: PageRun::new(first, run.count - done),
+                snapshot,
+            });
+            let request = ToLeader::RecoveryLine(life, request);
+            let why = match self.request(&route, &mut connection, &request) {
+                Ok(LineAnswer::Discarded { pages, is_settled }) => {
+                    done += pages.min(run.count - done);
+                    if done == run.count && is_settled {
+                        // This station's cached copies must be zero too.
+                        return self.latest().map(|()| true);
+                    }
+                    if pages > 0 {
+                        progressed = Instant::now();
+                        continue;
+                    }
+                    "its log is full or busy".to_owned()
+                }
+                failed => {
+                    // A new leader may lack the batches that the old one had not replicated.
+                    (connection, done) = (None, 0);
+                    match failed {
+                        Ok(LineAnswer::Refused(why) | LineAnswer::Lost(why)) => why.to_string(),
+                        Ok(_) => "it sent an unexpected answer".to_owned(),
+                        Err(error) => error.to_string(),
+                    }
+                }
+            };
+            if progressed.elapsed() > patience.max(ANSWER_MAX) {
+                return Err(ErrorKind::NotDiscarded(why).into());
+            }
+            std::thread::sleep((progressed.elapsed() / 4).clamp(PAUSE_MIN, PAUSE_MAX));
+        }
+    }
+
+    /// Sends a request on `connection`, which is opened if necessary, and waits for the answer.
+    fn request(
+        &self,
+        route: &Route,
+        connection: &mut Option<Connection>,
+        request: &ToLeader,
+    ) -> Result<LineAnswer, ConnectError> {
+        let connection = match connection {
+            Some(connection) => connection,
+            None => {
+                let credentials = self.shared.driver().options().credentials.clone();
+                let client = Client {
+                    credentials: &credentials,
+                    cluster: Some(self.cluster()),
+                    shares_memory: false,
+                    timeout: HANDSHAKE_MAX,
+                    reads_only: false,
+                };
+                connection.insert(route.connect(&client)?.0)
+            }
+        };
+        let address = route.address();
+        match exchange(connection, request, Instant::now() + ANSWER_MAX) {
+            Ok(Some(ToStation::RecoveryLine(answer))) => Ok(answer),
+            Ok(_) => Err(ConnectError::Silent(address)),
+            Err(source) => Err(ConnectError::Broken { address, source }),
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! Frees the memory of finished jobs. One station at a time does this, on a thread with its own
+//! session, so that its other jobs are not delayed and the pages it reads do not stay in its cache.
+//!
+//! ```text
+//!   job ended, and all sessions of its workers too ──► remove its teams ──► copy its output
+//!        ──► retire: its blocks become garbage, and the oldest retained job may expire
+//!        ──► for each block of garbage: discard its pages, then free it
+//! ```
+//!
+//! Every stage can be repeated, so another station continues after a crash at any point.
+
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use plurix::net::Address;
+use plurix::{Incarnation, Options, Ptr, Result, Station, Transaction, team};
+
+use crate::catalog::{self, ACTIVE, Block, RETAINED, Retained};
+use crate::record::{Record, bytes_of, record, root, team_name};
+use crate::submit::Texts;
+use crate::{HostOptions, Output, slots};
+
+/// Number of finished jobs whose records and output are retained.
+pub const RETAINED_JOBS: usize = 1000;
+/// Total size of their output, in bytes. The most recent job is retained in any case.
+pub const RETAINED_BYTES: u64 = 1 << 30;
+/// The root that holds the incarnation of the station that is collecting, or zero.
+const CLAIM: &str = "programs/collector";
+/// Bounds of the back-off after a collection has failed.
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(300);
+
+/// A station's collector thread.
+#[derive(Debug, Default)]
+pub(crate) struct Collector {
+    thread: Option<JoinHandle<Result<()>>>,
+    /// When the last collection failed, and how long to wait after that.
+    backoff: Option<(Instant, Duration)>,
+}
+
+impl Collector {
+    /// Starts a collection if there is work and no other station is collecting. Returns a warning
+    /// if the previous collection has failed.
+    pub(crate) fn poll(
+        &mut self,
+        station: &mut Station,
+        options: &HostOptions,
+    ) -> Result<Option<String>> {
+        if let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) {
+            match thread.join() {
+                Ok(Ok(())) => self.backoff = None,
+                Ok(Err(error)) => return self.fail(station, &error),
+                Err(_) => return self.fail(station, &"the thread panicked"),
+            }
+        }
+        let is_waiting = self.backoff.is_some_and(|(at, delay)| at.elapsed() < delay);
+        if self.thread.is_some() || is_waiting {
+            return Ok(None);
+        }
+        let Some(claim) = station.transaction(claim)? else {
+            return Ok(None);
+        };
+        let address = options.address.clone();
+        let mut session = Options::default();
+        session.observer = true;
+        session.credentials = options.credentials.clone();
+        session.cache_bytes = 16 << 20;
+        let thread = std::thread::Builder::new().name("plurix-collector".to_owned());
+        match thread.spawn(move || run(&address, session, claim)) {
+            Ok(thread) => self.thread = Some(thread),
+            Err(error) => return self.fail(station, &error),
+        }
+        Ok(None)
+    }
+
+    /// Backs off, and lets another station try.
+    fn fail(
+        &mut self,
+        station: &mut Station,
+        error: &dyn std::fmt::Display,
+    ) -> Result<Option<String>> {
+        let delay = self
+            .backoff
+            .map_or(BACKOFF_MIN, |(_, last)| BACKOFF_MAX.min(last * 2));
+        self.backoff = Some((Instant::now(), delay));
+        station.transaction(|tx| unclaim(tx, tx.incarnation()))?;
+        Ok(Some(format!(
+            "warning: cannot free the memory of finished jobs, retrying in {} s: {error}",
+            delay.as_secs()
+        )))
+    }
+}
+
+fn claim(tx: &mut Transaction<'_>) -> Result<Option<Incarnation>> {
+    if finished(tx)?.is_none() && catalog::garbage(tx)?.is_none() {
+        return Ok(None);
+    }
+    let own = tx.incarnation();
+    let Some(claim) = tx.find_root::<u64>(CLAIM)? else {
+        let claim = tx.alloc(own.0)?;
+        return tx.set_root(CLAIM, claim).map(|()| Some(own));
+    };
+    let holder = Incarnation(*tx.get(claim)?);
+    if holder.0 != 0 && holder != own && tx.is_alive(holder) {
+        return Ok(None);
+    }
+    tx.set(claim, own.0).map(|()| Some(own))
+}
+
+fn unclaim(tx: &mut Transaction<'_>, holder: Incarnation) -> Result<()> {
+    match tx.find_root::<u64>(CLAIM)? {
+        Some(claim) if *tx.get(claim)? == holder.0 => tx.set(claim, 0),
+        _ => Ok(()),
+    }
+}
+
+fn run(address: &Address, options: Options, claim: Incarnation) -> Result<()> {
+    let mut station = Station::join(address, options)?;
+    collect(&mut station)?;
+    station.transaction(|tx| unclaim(tx, claim))
+}
+
+/// Retires finished jobs and frees garbage until there is nothing left to do.
+pub(crate) fn collect(station: &mut Station) -> Result<()> {
+    loop {
+        station.latest()?;
+        if let Some(block) = station.transaction(|tx| catalog::garbage(tx))? {
+            free(station, block)?;
+        } else if let Some(job) = station.transaction(|tx| finished(tx))? {
+            retire(station, &job)?;
+        } else {
+            return Ok(());
+        }
+    }
+}
+
+/// An active job that has ended, and none of whose workers can reach the heap any more.
+fn finished(tx: &Transaction<'_>) -> Result<Option<Record>> {
+    for number in catalog::active(tx)? {
+        let Some(at) = record(tx, number)? else {
+            continue;
+        };
+        let job = *tx.get(at)?;
+        if !job.is_running() && !slots::has_live_worker(tx, &job)? {
+            return Ok(Some(job));
+        }
+    }
+    Ok(None)
+}
+
+fn free(station: &mut Station, block: Block) -> Result<()> {
+    if station.discard(block.bytes, |tx| Ok(catalog::blocks(tx)?.contains(&block)))? {
+        station.transaction(|tx| {
+            if block.unlist(tx)? {
+                tx.free(block.bytes)?;
+            }
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+/// Reduces a finished job to its record and its output.
+fn retire(station: &mut Station, job: &Record) -> Result<()> {
+    let number = job.number;
+    for epoch in 0..=job.epoch {
+        team::remove(station, &team_name(number, epoch))?;
+    }
+    let output = Output::copy(station, number)?;
+    station.transaction(|tx| {
+        let mut active = catalog::active(tx)?;
+        let index = active.iter().position(|other| *other == number);
+        let Some((index, at)) = index.zip(record(tx, number)?) else {
+            return Ok(());
+        };
+        active.remove(index);
+        catalog::write(tx, ACTIVE, &active)?;
+        slots::remove(tx, number)?;
+        let mut job = *tx.get(at)?;
+        if output.is_some() {
+            catalog::release(tx, job.rest, 0)?;
+            job.rest = Block::adopt(output, tx)?;
+        }
+        let command = Texts::without_environment(tx.get(job.texts)?);
+        for bytes in [bytes_of(job.memory), job.executable, job.input, job.texts] {
+            catalog::release(tx, bytes, 0)?;
+        }
+        (job.memory, job.executable, job.input) = (Ptr::null(), Ptr::null(), Ptr::null());
+        job.texts = tx.alloc_slice_from(&command)?;
+        tx.set(at, job)?;
+        let mut retained = catalog::retained(tx)?;
+        let bytes = job.rest.len() as u64 + team::job::State::output_bytes(tx, number)?;
+        retained.push(Retained { number, bytes });
+        for expired in retained.drain(..excess(&retained)) {
+            expire(tx, expired.number)?;
+        }
+        catalog::write(tx, RETAINED, &retained)
+    })
+}
+
+/// How many of the oldest retained jobs must expire.
+fn excess(retained: &[Retained]) -> usize {
+    let mut total = 0;
+    let newest = retained.iter().rev().take(RETAINED_JOBS);
+    let kept = newest.take_while(|job| {
+        total += job.bytes;
+        total <= RETAINED_BYTES
+    });
+    retained.len().saturating_sub(kept.count().max(1))
+}
+
+fn expire(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
+    let Some(at) = record(tx, number)? else {
+        return Ok(());
+    };
+    let job = *tx.get(at)?;
+    catalog::release(tx, job.rest, 0)?;
+    team::job::State::remove(tx, number)?;
+    tx.free(job.texts)?;
+    tx.free(job.failure)?;
+    tx.free(job.progress)?;
+    tx.free(at)?;
+    tx.remove_root(&root(number))
+}
+
+#[cfg(test)]
+mod tests;

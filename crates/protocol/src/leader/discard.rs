@@ -1,0 +1,117 @@
+//! Discarding pages: the leader resets a range of the heap to zeros and releases its memory, at a
+//! cost that depends on the pages in use and not on the size of the range.
+//!
+//! A discard is logged as a checkpoint of the reserved team [`DISCARDS`] whose pages are all zero,
+//! so replay, replication and backups need nothing new. Its state is the id of a team whose own
+//! checkpoint is forgotten with it, or empty.
+//!
+//! **Invariant**: a request never changes a page that was written after [`Discard::snapshot`].
+//! A delayed or repeated request therefore cannot damage the next owner of the memory.
+
+use plurix_wire::message::recovery_line::{Discard, LineAnswer, LineRefusal};
+use plurix_wire::record::{Body, HEADER_BYTES, Record};
+use plurix_wire::{CommitNumber, PAGE_BYTES, PageNumber, TeamId, WriteSet, WriteSetBuilder};
+
+use super::Leader;
+use crate::Time;
+
+/// The team under which discards are logged. No real team may use this id.
+pub(super) const DISCARDS: TeamId = TeamId(u64::MAX);
+/// Maximum number of pages in one commit, so that other work continues in between.
+const BATCH_PAGES: usize = 1024;
+
+impl Leader {
+    /// Discards the next batch of the requested pages.
+    pub(super) fn discard(&mut self, now: Time, request: &Discard) -> LineAnswer {
+        let Discard { team, run, .. } = *request;
+        let end = u64::from(run.first.0) + u64::from(run.count);
+        if end > self.settings.heap_bytes / PAGE_BYTES as u64 || request.snapshot > self.number {
+            return LineAnswer::Refused(LineRefusal::Malformed);
+        }
+        if let Some(team) = team {
+            self.fence_team(team);
+        }
+        let team = team.filter(|team| self.recovery_lines.number(*team) > CommitNumber(0));
+        let pages: Vec<_> = self.pages.in_use(run).take(BATCH_PAGES).collect();
+        let mut done = match pages.get(BATCH_PAGES - 1) {
+            Some(last) => last.0 - run.first.0 + 1,
+            None => run.count,
+        };
+        let is_newer = |page: &PageNumber| self.pages.version(*page) > request.snapshot;
+        let has_work = team.is_some() || !pages.is_empty();
+        // The pieces of two checkpoints must not be interleaved in the log.
+        let must_retry = has_work
+            && (pages.iter().any(is_newer)
+                || self.is_within_line()
+                || !self.commit_discard(now, team, &pages));
+        if must_retry {
+            done = 0;
+        }
+        LineAnswer::Discarded {
+            pages: done,
+            is_settled: !must_retry && self.recovery_lines.last_discard <= self.logged,
+        }
+    }
+
+    /// Logs and applies a discard. Returns `false` if the log has no room for it.
+    fn commit_discard(&mut self, now: Time, team: Option<TeamId>, pages: &[PageNumber]) -> bool {
+        let mut writes = WriteSetBuilder::new();
+        for page in pages {
+            // A piece omits the trailing zeros of a page.
+            writes.push(*page, 0, &[0]);
+        }
+        let writes = writes.finish();
+        let bytes = Record::commit_bytes(&writes) + 2 * HEADER_BYTES;
+        let Some(room) = self.room.checked_sub(bytes as u64) else {
+            return false;
+        };
+        self.room = room;
+        if !pages.is_empty() {
+            self.append(Body::LinePages {
+                team: DISCARDS,
+                piece: 0,
+                writes,
+            });
+        }
+        let number = self.number.next();
+        self.number = number;
+        if self.settings.reveals_at_once() {
+            self.logged = number;
+        }
+        let state = team.map_or_else(Vec::new, |team| team.0.to_le_bytes().to_vec());
+        self.append(Body::RecoveryLine {
+            team: DISCARDS,
+            pieces: u32::from(!pages.is_empty()),
+            state: state.clone().into(),
+        });
+        for page in pages {
+            self.tell_holders(number, *page, &[0; PAGE_BYTES]);
+            self.pages.discard(number, *page);
+        }
+        self.forget_team(&state);
+        self.recovery_lines.last_discard = number;
+        self.history.push(number, &WriteSet::default(), &[]);
+        self.counters.commits += 1;
+        self.checkpoint_after_line(now);
+        true
+    }
+
+    /// Forgets the checkpoint of the team that the `state` of a discard names, if any.
+    pub(super) fn forget_team(&mut self, state: &[u8]) {
+        if let Ok(team) = state.try_into() {
+            self.recovery_lines.remove(TeamId(u64::from_le_bytes(team)));
+        }
+    }
+
+    /// Returns `true` each time that enough pages were discarded to make it worthwhile to return
+    /// free memory to the operating system.
+    pub fn should_trim_memory(&mut self) -> bool {
+        const TRIM_PAGES: u64 = (16 << 20) / PAGE_BYTES as u64;
+        let is_due = self.pages.discarded >= TRIM_PAGES;
+        if is_due {
+            self.pages.discarded = 0;
+            *self.spare_images = super::pages::SpareImages::default();
+        }
+        is_due
+    }
+}
