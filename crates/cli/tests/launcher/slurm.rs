@@ -106,7 +106,7 @@ impl Drop for Slurm {
 }
 
 #[test]
-fn slurm_runs_the_batch_script_and_a_job_that_loses_a_node() {
+fn slurm_runs_the_batch_script_and_a_job_that_loses_its_launcher_and_a_node() {
     let Some(slurm) = Slurm::start() else {
         return;
     };
@@ -127,9 +127,25 @@ fn slurm_runs_the_batch_script_and_a_job_that_loses_a_node() {
     assert_clean(&slurm.tmp());
 
     let iterations = iterations_for(Duration::from_secs(5), &sample);
-    let line = format!("--nodes={NODES} --no-kill plurix run {JACOBI} {iterations}");
-    let mut run = Launcher::spawn(slurm.client("salloc", &line));
-    run.wait_for_log("phases,");
+    let allocate = format!("--nodes={NODES} --no-kill --no-shell");
+    assert!(
+        slurm
+            .client("salloc", &allocate)
+            .output()
+            .unwrap()
+            .status
+            .success()
+    );
+    let launch = || {
+        let mut command = slurm.client(PLURIX, &format!("run --dir job {JACOBI} {iterations}"));
+        command
+            .env("SLURM_JOB_ID", "2")
+            .env("SLURM_JOB_NODELIST", "node[0-3]");
+        Launcher::spawn(command)
+    };
+    launch().wait_for_log("phases,");
+    let mut run = launch();
+    run.wait_for_log("attaching");
     slurm.network.crash(1);
     // Slurm would notice by itself after SlurmdTimeout.
     let down = "update NodeName=node1 State=DOWN Reason=test";

@@ -31,6 +31,13 @@ pub(super) fn newest(dir: &Path) -> anyhow::Result<Option<Replica>> {
             Err(error) => failure = Some((path, error)),
         }
     }
+    // A host that was cut off may still hold its replica. If most are in use, the job is running
+    // under other host names, and opening one of them fails with that reason.
+    let is_free = |replica: &Replica| lock(&dir.join(&replica.name)).is_some();
+    let free: Vec<_> = replicas.iter().filter(|it| is_free(it)).cloned().collect();
+    if 2 * free.len() > replicas.len() {
+        replicas = free;
+    }
     match failure {
         Some((path, error)) if replicas.is_empty() => {
             Err(error).with_context(|| format!("cannot resume from {}", path.display()))
@@ -49,16 +56,20 @@ pub(super) fn remove_obsolete(dir: PathBuf, current: Vec<String>) {
         };
         for name in names(&dir).filter(|it| is_ours(it) && !current.contains(it)) {
             let path = dir.join(name);
-            // A page server holds a shared lock on its directory.
-            if let Ok(lock) = File::open(&path)
-                && flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok()
-            {
+            if let Some(_lock) = lock(&path) {
                 // Without this file a partly removed directory is not taken for a replica.
                 let _ = fs::remove_file(path.join("cluster"));
                 let _ = fs::remove_dir_all(&path);
             }
         }
     });
+}
+
+/// Locks a replica's directory, unless a page server holds its shared lock on it.
+fn lock(path: &Path) -> Option<File> {
+    let directory = File::open(path).ok()?;
+    flock(&directory, FlockOperation::NonBlockingLockExclusive).ok()?;
+    Some(directory)
 }
 
 fn names(dir: &Path) -> impl Iterator<Item = String> {
