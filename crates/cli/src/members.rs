@@ -34,7 +34,7 @@ enum Action {
     List(Query),
     /// Let a page server join that listens at an address, or will; returns when a majority knows.
     Add(Change),
-    /// Let a page server go; returns when it can be ended.
+    /// Remove a page server, unless that would lose the quorum; returns when it can be stopped.
     Remove(Change),
 }
 
@@ -74,9 +74,20 @@ fn change_to(
 ) -> anyhow::Result<Status> {
     let (begun, name) = (Instant::now(), server.to_string());
     let is_there = |status: &Status| status.servers.iter().any(|it| it.address == name);
+    if !joins {
+        let status = plurix::status(address, credentials.clone())?;
+        anyhow::ensure!(
+            status.servers.is_empty() || is_there(&status),
+            "{name} is not a member; use an address that 'plurix members list' shows"
+        );
+    }
     let mut ordered = begun;
     let mut status = plurix::change_servers(address, credentials.clone(), server, joins)?;
     while !status.servers.is_empty() && is_there(&status) != joins {
+        let mut named = status.servers.iter().filter(|it| it.address == name);
+        if let Some(why) = named.find_map(|it| it.removal_refused.as_ref()) {
+            anyhow::bail!("refusing to remove {name}: {why}");
+        }
         anyhow::ensure!(
             begun.elapsed() < AGREED_WITHIN,
             "a majority of the page servers has not agreed within {AGREED_WITHIN:?}, and still may; plurix members \

@@ -48,13 +48,7 @@ impl Scene {
             "ulimit -n {FILES}; exec {PLURIX} \"$@\" 2>{}",
             log.display()
         );
-        server.args([
-            "-c",
-            &line,
-            "sh",
-            "page-server",
-            "--log=plurix::server=warn",
-        ]);
+        server.args(["-c", &line, "sh", "page-server", "--log=plurix=warn"]);
         let line = format!("--keys {shown} --listen 127.0.0.1:0 --history-bytes 1MiB --dir");
         server.args(line.split(' ')).arg(heap);
         let (server, ready) = Member::ready_of(server);
@@ -318,12 +312,12 @@ fn crowds_keep_nobody_out(scene: &mut Scene) {
             crowd.pop_front();
         }
     }
-    scene.refuses("others have connected since");
+    scene.refuses("too many unauthenticated connections");
     let beside = format!("unix:@plurix-127.0.0.1:{}", scene.port);
     let insiders = (0..FILES).map_while(|_| scene.insider(&beside));
     let insiders: Vec<Insider> = insiders.collect();
     assert!(insiders.len() < FILES as usize);
-    scene.refuses("ulimit -n");
+    scene.refuses("more open files");
 }
 
 #[test]

@@ -187,6 +187,35 @@ fn a_page_server_moves_while_a_program_runs() {
 }
 
 #[test]
+fn a_removal_that_would_lose_the_quorum_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut servers = Servers::start(dir.path());
+    let all = servers.addresses();
+    let members =
+        |change: &str, server: &str| output(&format!("members {change} {server} --join {all}"));
+    let leader = servers.leader();
+    let (healthy, lost) = ((leader + 1) % 3, (leader + 2) % 3);
+    servers.members[lost] = None;
+    // An unreachable server is only invited, and does not count for the quorum.
+    let absent = format!("unix:{}/absent.socket", dir.path().display());
+    assert!(members("add", &absent).status.success());
+    for server in [healthy, leader] {
+        let refused = members("remove", &servers.address(server));
+        assert_fails(&refused, 1, &["quorum", &servers.address(lost)]);
+    }
+    assert_fails(&members("remove", "typo:7700"), 1, &["not a member"]);
+    for server in [absent, servers.address(lost), servers.address(healthy)] {
+        let removed = members("remove", &server);
+        assert!(removed.status.success(), "{removed:?}");
+    }
+    assert_fails(
+        &members("remove", &servers.address(leader)),
+        1,
+        &["last page server"],
+    );
+}
+
+#[test]
 fn a_cluster_goes_on_at_other_addresses() {
     let dir = tempfile::tempdir().unwrap();
     let before = Servers::start(dir.path());

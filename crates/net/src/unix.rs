@@ -15,8 +15,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{self, UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use plurix_memory::peer_user;
+use socket2::{Domain, SockAddr, Socket, Type};
 
 use crate::address::SOCKET_PATH_MAX;
 
@@ -29,7 +31,7 @@ pub(crate) fn beside(host: IpAddr, port: u16) -> PathBuf {
 }
 
 /// Connects to the socket beside the TCP port at `address`, if that is one of this machine and user.
-pub(crate) fn connect_beside(address: SocketAddr) -> Option<UnixStream> {
+pub(crate) fn connect_beside(address: SocketAddr, timeout: Duration) -> Option<UnixStream> {
     let all = match address.ip() {
         host if !host.is_loopback() => return None,
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
@@ -37,12 +39,35 @@ pub(crate) fn connect_beside(address: SocketAddr) -> Option<UnixStream> {
     };
     // Nobody else can have the port of one address while a server has that of all.
     let mut hosts = [address.ip(), all].into_iter();
-    hosts.find_map(|host| connect(&beside(host, address.port())).ok())
+    hosts.find_map(|host| connect(&beside(host, address.port()), timeout).ok())
 }
 
-pub(crate) fn connect(path: &Path) -> io::Result<UnixStream> {
+/// Connects, waiting at most `timeout` if the backlog is full, as that of a stopped process can be.
+fn connect_within(path: &Path, timeout: Duration) -> io::Result<UnixStream> {
     let (address, _directory) = address(path)?;
-    let stream = UnixStream::connect_addr(&address)?;
+    let address = match address.as_abstract_name() {
+        Some(name) => SockAddr::unix(OsStr::from_bytes(&[b"\0", name].concat()))?,
+        None => SockAddr::unix(address.as_pathname().ok_or(io::ErrorKind::NotFound)?)?,
+    };
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    // The kernel takes zero for no timeout.
+    socket.set_write_timeout(Some(timeout.max(Duration::from_millis(1))))?;
+    loop {
+        match socket.connect(&address) {
+            Ok(()) => break,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    socket.set_write_timeout(None)?;
+    Ok(socket.into())
+}
+
+pub(crate) fn connect(path: &Path, timeout: Duration) -> io::Result<UnixStream> {
+    let stream = connect_within(path, timeout)?;
     if !is_trusted(path, &stream) {
         let why = "it belongs to a process of another user";
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
@@ -55,7 +80,7 @@ pub(crate) fn bind(path: &Path) -> io::Result<UnixListener> {
     let (address, _directory) = address(path)?;
     match UnixListener::bind_addr(&address) {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse && is_socket_file(path) => {
-            match UnixStream::connect_addr(&address) {
+            match connect_within(path, Duration::ZERO) {
                 Err(refused) if refused.kind() == io::ErrorKind::ConnectionRefused => {
                     std::fs::remove_file(path)?;
                     UnixListener::bind_addr(&address)
@@ -130,7 +155,11 @@ mod tests {
     }
 
     fn is_beside(host: &str, port: u16) -> bool {
-        connect_beside(SocketAddr::new(host.parse().unwrap(), port)).is_some()
+        connect_beside(
+            SocketAddr::new(host.parse().unwrap(), port),
+            Duration::from_secs(60),
+        )
+        .is_some()
     }
 
     #[test]
@@ -144,6 +173,19 @@ mod tests {
         assert!(!is_beside("127.0.0.2", port));
         drop(beside);
         assert!(!is_beside("127.0.0.1", port), "it ends with the server");
+    }
+
+    #[test]
+    fn connecting_to_a_full_backlog_times_out() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("socket");
+        let stopped = Socket::new(Domain::UNIX, Type::STREAM, None).unwrap();
+        stopped.bind(&SockAddr::unix(&path).unwrap()).unwrap();
+        stopped.listen(1).unwrap();
+        let mut attempts = (0..10).map(|_| connect(&path, Duration::from_millis(10)));
+        let error = attempts.find_map(Result::err).unwrap();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+        assert_eq!(bind(&path).unwrap_err().kind(), io::ErrorKind::AddrInUse);
     }
 
     #[test]

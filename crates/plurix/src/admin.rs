@@ -119,7 +119,6 @@ fn ask(
     message: &ToLeader,
     patience: Duration,
 ) -> Result<ToStation> {
-    let deadline = Instant::now() + patience.min(FOREVER);
     let client = Client {
         credentials: &credentials.into(),
         cluster: None,
@@ -129,7 +128,13 @@ fn ask(
         reads_only: false,
     };
     let (mut connection, _) = connect(address, &client)?;
-    let answer = exchange(&mut connection, message, deadline).map_err(|source| {
+    // Finding the leader may have taken a while, which must not count against the answer.
+    let deadline = Instant::now() + patience.min(FOREVER);
+    let watched = connection
+        .detect_host_failure(ANSWER_MAX)
+        .map_err(NetError::Io);
+    let answer = watched.and_then(|()| exchange(&mut connection, message, deadline));
+    let answer = answer.map_err(|source| {
         let address = address.clone();
         ConnectError::Broken { address, source }
     })?;

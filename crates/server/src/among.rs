@@ -33,6 +33,9 @@ use super::{
 /// The pause before the other servers are asked again.
 const ASK_AGAIN: Duration = Duration::from_millis(50);
 
+/// The longest pause after a failed snapshot transfer.
+const TRANSFER_PAUSE_MAX: Duration = Duration::from_secs(2);
+
 /// What a page server among others knows before it opens its store.
 #[derive(Debug, Clone)]
 pub(super) struct Place {
@@ -44,6 +47,8 @@ pub(super) struct Place {
     is_founder: bool,
     /// What the heap is to be, if there is none here.
     new: Option<(ClusterId, u64)>,
+    /// Number of consecutive snapshot transfers that have failed.
+    failed_transfers: u32,
 }
 
 /// Which of the servers this one is: the one at an address that it listens on, unless it was told.
@@ -114,6 +119,7 @@ impl Place {
             is_founder: has_heap && !options.dir.join("ballot").exists(),
             servers,
             new: None,
+            failed_transfers: 0,
         };
         peers.stand(Standing {
             servers: place.servers.clone(),
@@ -239,7 +245,13 @@ impl Place {
             };
             info!(target: "plurix::server", server, "asks for a copy of the heap");
             let (credentials, dir) = (&options.credentials, &options.dir);
-            match fetch(&server, credentials, dir, options.segment_bytes) {
+            let fetched = fetch(&server, credentials, dir, options.segment_bytes);
+            self.failed_transfers = if fetched.is_ok() {
+                0
+            } else {
+                self.failed_transfers.saturating_add(1)
+            };
+            match fetched {
                 Ok(Fetched::Copied) => return Ok(true),
                 Ok(Fetched::Empty {
                     cluster,
@@ -249,12 +261,21 @@ impl Place {
                     return Ok(true);
                 }
                 Ok(Fetched::Elsewhere(leader)) => ask = leader,
-                Err(error) => {
-                    info!(target: "plurix::server", server, %error, "there is no copy yet");
-                }
+                Err(error) => self.back_off(&server, &error),
             }
         }
         Ok(false)
+    }
+
+    /// Pauses after a failed snapshot transfer, and reports the cause at growing intervals.
+    fn back_off(&self, server: &str, error: &ServerError) {
+        let attempts = self.failed_transfers;
+        // A single failure is normal, for example when the leader changes.
+        if attempts > 1 && attempts.is_power_of_two() {
+            warn!(target: "plurix::progress", server, attempts, %error, "snapshot transfer failed; retrying");
+        }
+        let pause = ASK_AGAIN.saturating_mul(2u32.saturating_pow(attempts - 1));
+        std::thread::sleep(pause.min(TRANSFER_PAUSE_MAX));
     }
 
     /// Opens the store, and begins to follow.

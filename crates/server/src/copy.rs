@@ -11,10 +11,10 @@ use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
-use plurix_net::{Connection, Credentials, NetError};
+use plurix_net::{Connection, Credentials};
 use plurix_store::{Description, RealDisk, adopt, copy_heap, incoming};
 use plurix_wire::ClusterId;
 use plurix_wire::message::replication::{HeapPart, ToServer};
@@ -22,12 +22,13 @@ use tracing::warn;
 
 use super::among::draw_id;
 use super::others::reach;
+use super::transfer_link::TransferLink;
 use super::{ServerError, checkpoints, system};
 
 /// Bytes of an image sent at a time.
 const PART_BYTES: usize = 1 << 20;
 /// A server that says nothing for so long is given up.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// The log behind a checkpoint is kept for so long after its copy was sent, until the new server has asked for it.
 const GRACE: Duration = Duration::from_secs(10);
 
@@ -44,7 +45,7 @@ impl Copies {
     /// Sends the newest checkpoint in `dir` on a connection, from a thread of its own.
     pub(super) fn send(
         &self,
-        mut connection: Connection,
+        connection: Connection,
         dir: &Path,
         cluster: ClusterId,
         heap_bytes: u64,
@@ -53,11 +54,16 @@ impl Copies {
         count.fetch_add(1, Ordering::AcqRel);
         let of_thread = Arc::clone(&count);
         let work = move || {
-            let sent = send(&mut connection, &dir, cluster, heap_bytes);
+            let sent = TransferLink::run(connection, SILENCE_MAX, |link| {
+                send(link, &dir, cluster, heap_bytes).inspect_err(|error| {
+                    if error.kind() != io::ErrorKind::TimedOut {
+                        let _ = link.send(&ToServer::Heap(HeapPart::Failed(error.to_string())));
+                    }
+                })?;
+                link.wait_for_close()
+            });
             if let Err(error) = sent {
                 warn!(target: "plurix::server", %error, "a copy of the heap was not sent");
-                let failed = ToServer::Heap(HeapPart::Failed(error.to_string()));
-                let _ = say(&mut connection, &failed);
             }
             std::thread::sleep(GRACE);
             of_thread.fetch_sub(1, Ordering::AcqRel);
@@ -69,19 +75,14 @@ impl Copies {
     }
 }
 
-fn send(
-    connection: &mut Connection,
-    dir: &Path,
-    cluster: ClusterId,
-    heap_bytes: u64,
-) -> io::Result<()> {
+fn send(link: &TransferLink, dir: &Path, cluster: ClusterId, heap_bytes: u64) -> io::Result<()> {
     let found = checkpoints::inspect(dir).map_err(io::Error::other)?;
     if found.checkpoints().is_empty() {
         let empty = HeapPart::Empty {
             cluster,
             heap_bytes,
         };
-        return say(connection, &ToServer::Heap(empty)).map_err(io::Error::other);
+        return link.send(&ToServer::Heap(empty));
     }
     let description = found.describe(None).map_err(io::Error::other)?;
     // What is open stays, if the checkpoint is removed meanwhile.
@@ -90,7 +91,7 @@ fn send(
         .map(|it| File::open(found.image_path(it.id)));
     let images: Vec<File> = images.collect::<io::Result<_>>()?;
     let encoded = HeapPart::Description(description.encode().into());
-    say(connection, &ToServer::Heap(encoded)).map_err(io::Error::other)?;
+    link.send(&ToServer::Heap(encoded))?;
     for mut image in images {
         loop {
             let mut part = vec![0; PART_BYTES];
@@ -100,45 +101,10 @@ fn send(
                 break;
             }
             let part = ToServer::Heap(HeapPart::Bytes(part.into()));
-            say(connection, &part).map_err(io::Error::other)?;
+            link.send(&part)?;
         }
     }
     Ok(())
-}
-
-/// Sends one message, and waits until the socket has it.
-fn say(connection: &mut Connection, message: &ToServer) -> Result<(), NetError> {
-    let deadline = Instant::now() + SILENCE_MAX;
-    let mut is_sent = connection.send(message)?;
-    while !is_sent {
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return Err(NetError::Closed);
-        }
-        connection.wait(left)?;
-        is_sent = connection.flush()?;
-    }
-    Ok(())
-}
-
-/// The next part of a copy.
-fn hear(connection: &mut Connection) -> io::Result<HeapPart> {
-    let deadline = Instant::now() + SILENCE_MAX;
-    loop {
-        let received = connection.receive();
-        match connection.next::<ToServer>().map_err(io::Error::other)? {
-            Some(ToServer::Heap(part)) => return Ok(part),
-            Some(_) => continue,
-            None => {}
-        }
-        received.map_err(io::Error::other)?;
-        connection.flush().map_err(io::Error::other)?;
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return Err(io::ErrorKind::TimedOut.into());
-        }
-        connection.wait(left).map_err(io::Error::other)?;
-    }
 }
 
 /// What came of asking for a copy.
@@ -160,18 +126,18 @@ pub(super) fn fetch(
     segment_bytes: u64,
 ) -> Result<Fetched, ServerError> {
     let failed = system("cannot copy the heap of another page server");
-    let fetched = reach(address, credentials, None)
-        .map_err(io::Error::other)
-        .and_then(|mut connected| {
-            let connection = &mut connected.connection;
-            say(connection, &ToServer::WantHeap).map_err(io::Error::other)?;
-            take(connection, dir, segment_bytes)
-        });
+    let connected = reach(address, credentials, None).map_err(io::Error::other);
+    let fetched = connected.and_then(|connected| {
+        TransferLink::run(connected.connection, SILENCE_MAX, |link| {
+            link.send(&ToServer::WantHeap)?;
+            take(link, dir, segment_bytes)
+        })
+    });
     fetched.map_err(failed)
 }
 
-fn take(connection: &mut Connection, dir: &Path, segment_bytes: u64) -> io::Result<Fetched> {
-    let encoded = match hear(connection)? {
+fn take(link: &TransferLink, dir: &Path, segment_bytes: u64) -> io::Result<Fetched> {
+    let encoded = match link.receive()? {
         HeapPart::Description(encoded) => encoded,
         HeapPart::Empty {
             cluster,
@@ -195,7 +161,7 @@ fn take(connection: &mut Connection, dir: &Path, segment_bytes: u64) -> io::Resu
         let mut left = image.bytes as usize;
         while left > 0 {
             if rest.is_empty() {
-                rest = match hear(connection)? {
+                rest = match link.receive()? {
                     HeapPart::Bytes(bytes) => bytes,
                     HeapPart::Failed(why) => return Err(io::Error::other(why)),
                     _ => return Err(io::ErrorKind::InvalidData.into()),

@@ -36,6 +36,7 @@ mod replicated;
 mod snapshot;
 mod snooper;
 mod temporary;
+mod transfer_link;
 mod turn;
 mod witness;
 

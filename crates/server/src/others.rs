@@ -24,15 +24,18 @@ use tracing::{debug, info, warn};
 use super::peers::Peers;
 use super::wake;
 
-/// How long an attempt may take.
-const CONNECT_MAX: Duration = Duration::from_millis(500);
+/// Timeout of a connection attempt. It is short so that a link returns soon after a partition heals,
+const CONNECT_MIN: Duration = Duration::from_millis(500);
+/// and doubles up to this while the peer accepts connections but is too slow for the handshake.
+const CONNECT_MAX: Duration = Duration::from_secs(4);
 /// The pause between two attempts, at first and later.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// Something is said on each connection at least this often,
 const SAY_EVERY: Duration = Duration::from_millis(500);
-/// and one between machines on which nothing was heard for so long is given up.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// and one between machines is closed after this many periods without a received byte. Counting
+/// periods instead of time keeps a stall of this process from being blamed on its peers.
+const SILENT_PERIODS_MAX: u32 = 6;
 
 /// An attempt that has ended.
 type Dialed = (String, Result<Connected, ConnectError>);
@@ -45,12 +48,15 @@ struct Target {
     is_dialing: bool,
     retry: Instant,
     pause: Duration,
+    timeout: Duration,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Link {
     server: Option<ServerId>,
-    heard: Instant,
+    /// Bytes received as of the previous heartbeat.
+    received: u64,
+    silent_periods: u32,
 }
 
 /// See the module's text.
@@ -103,6 +109,7 @@ impl Others {
                     is_dialing: false,
                     retry: Instant::now(),
                     pause: PAUSE_MIN,
+                    timeout: CONNECT_MIN,
                 };
                 self.targets.insert(address.to_owned(), target);
             }
@@ -141,9 +148,7 @@ impl Others {
             is_witness: self.is_witness,
         };
         let _ = peers.say(connection, &introduction);
-        let heard = Instant::now();
-        let server = None;
-        self.links.insert(connection, Link { server, heard });
+        self.links.insert(connection, Link::default());
     }
 
     /// Takes what was said on a connection; returns what the replica is to hear of it.
@@ -157,7 +162,6 @@ impl Others {
             self.introduce(peers, connection);
         }
         let link = self.links.get_mut(&connection)?;
-        link.heard = Instant::now();
         if message.is_of_election() {
             debug!(target: "plurix::server", from = ?link.server, ?message, "an election");
         }
@@ -250,10 +254,23 @@ impl Others {
         if now.duration_since(self.said) >= SAY_EVERY {
             self.said = now;
             self.send_all(peers, &ToServer::Alive);
-            let silent = self.links.iter().filter(|(id, link)| {
-                now.duration_since(link.heard) > SILENCE_MAX && peers.may_be_broken(**id)
-            });
-            let silent: Vec<_> = silent.map(|(id, _)| *id).collect();
+            let mut silent = Vec::new();
+            for (id, link) in &mut self.links {
+                let received = peers
+                    .traffic(*id)
+                    .map_or(0, |(_, traffic)| traffic.received);
+                let is_silent = std::mem::replace(&mut link.received, received) == received;
+                link.silent_periods = if is_silent {
+                    link.silent_periods.saturating_add(1)
+                } else {
+                    0
+                };
+                // A server that is still starting completes handshakes but never introduces itself.
+                let may_expire = peers.may_be_broken(*id) || link.server.is_none();
+                if may_expire && link.silent_periods >= SILENT_PERIODS_MAX {
+                    silent.push(*id);
+                }
+            }
             for connection in silent {
                 peers.release(connection);
                 events.extend(self.closed(connection, false));
@@ -265,8 +282,12 @@ impl Others {
     fn dial(&mut self, address: &str) {
         let (text, credentials) = (address.to_owned(), self.credentials.clone());
         let (cluster, dialer, wake_up) = (self.cluster, self.dialer.clone(), self.wake.clone());
+        let timeout = self
+            .targets
+            .get(address)
+            .map_or(CONNECT_MIN, |it| it.timeout);
         let attempt = move || {
-            let connected = reach(&text, &credentials, Some(cluster));
+            let connected = reach_within(&text, &credentials, Some(cluster), timeout);
             // If the server has ended, nobody wants to know.
             let _ = dialer.send((text, connected));
             wake(&wake_up);
@@ -289,6 +310,10 @@ impl Others {
         target.is_dialing = false;
         target.retry = Instant::now() + target.pause;
         target.pause = (target.pause * 2).min(PAUSE_MAX);
+        target.timeout = match connected {
+            Err(ConnectError::Silent(_)) => (target.timeout * 2).min(CONNECT_MAX),
+            _ => CONNECT_MIN,
+        };
         match connected {
             Ok(connected) if connected.cluster != ClusterId::default() => {
                 let connection = peers.adopt(connected.connection).ok()?;
@@ -313,6 +338,15 @@ pub(super) fn reach(
     credentials: &Credentials,
     cluster: Option<ClusterId>,
 ) -> Result<Connected, ConnectError> {
+    reach_within(address, credentials, cluster, CONNECT_MAX / 2)
+}
+
+fn reach_within(
+    address: &str,
+    credentials: &Credentials,
+    cluster: Option<ClusterId>,
+    timeout: Duration,
+) -> Result<Connected, ConnectError> {
     let parsed: Address = address.parse().map_err(|_| {
         let source = std::io::Error::new(ErrorKind::InvalidInput, "it is no address");
         let address = Address::Tcp(address.to_owned());
@@ -322,7 +356,7 @@ pub(super) fn reach(
         credentials,
         cluster,
         shares_memory: true,
-        timeout: CONNECT_MAX,
+        timeout,
         reads_only: false,
     };
     connect_to(&parsed, &client, Caller::Server)

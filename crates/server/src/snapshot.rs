@@ -30,6 +30,11 @@ const READERS_MAX: u32 = 64;
 
 static READERS: AtomicU32 = AtomicU32::new(0);
 
+/// Number of readers that are being served.
+pub(super) fn readers() -> u32 {
+    READERS.load(Ordering::Relaxed)
+}
+
 /// Why a reader is not served any longer.
 #[derive(Debug, thiserror::Error)]
 enum SnapshotError {

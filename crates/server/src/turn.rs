@@ -156,6 +156,12 @@ impl PageServer {
                 let copies = self.core.copies(&runs)?;
                 let _ = self.peers.send(connection, &ToStation::Copies(copies));
             }
+            // A snapshot reader opens every file of the checkpoint again.
+            What::Reader(_) if self.peers.lacks_descriptors() => {
+                let refusal = SessionRefusal::Full(snapshot::readers());
+                let _ = self.peers.send(connection, &ToStation::Refused(refusal));
+                self.peers.close(connection);
+            }
             What::Reader(message) => {
                 if let Some(connection) = self.peers.release(connection) {
                     let dir = self

@@ -27,6 +27,8 @@ use super::{IntoSpan as _, ServerError, ServerOptions, Stop, Wakes, system};
 
 /// The pause before the others are asked again.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
+/// A witness that has not found its cluster after this long reports that it is waiting.
+const REPORT_AFTER: Duration = Duration::from_secs(2);
 /// Records that it has in memory, for when the log is cut, in bytes.
 const LOG_BYTES_MAX: u64 = 1 << 20;
 
@@ -363,7 +365,12 @@ fn find_cluster(
     own: &str,
     peers: &mut Peers,
 ) -> Result<ClusterId, ServerError> {
+    let mut report_at = Some(Instant::now() + REPORT_AFTER);
     loop {
+        if report_at.take_if(|at| *at <= Instant::now()).is_some() {
+            let servers = Address::Any(options.servers.clone());
+            tracing::warn!(target: "plurix::progress", %servers, "waiting for a page server that has a heap");
+        }
         for server in options.servers.iter().map(ToString::to_string) {
             if server == own {
                 continue;

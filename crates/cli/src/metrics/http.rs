@@ -5,11 +5,14 @@
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::thread::{self, Builder};
 use std::time::{Duration, Instant};
 
 use httparse::{EMPTY_HEADER, Request, Status::Complete};
+use rustix::process::{Resource, getrlimit};
+
+use crate::output;
 
 /// When there are more, the oldest is ended.
 const CONNECTIONS_MAX: usize = 64;
@@ -18,7 +21,9 @@ const TIME_MAX: Duration = Duration::from_secs(10);
 /// Bytes of a request.
 const REQUEST_BYTES_MAX: usize = 8 << 10;
 const HEADERS_MAX: usize = 64;
-/// Until somebody has gone, or the system has descriptors again.
+/// Pause after `accept` has failed, usually for lack of descriptors.
+const BACK_OFF: Duration = Duration::from_millis(100);
+/// Until somebody has gone.
 const PAUSE: Duration = Duration::from_millis(1);
 
 /// A status, and a text.
@@ -35,24 +40,36 @@ pub(super) fn serve(
 ) -> io::Result<()> {
     let page = Arc::new(page);
     let accept = move || {
-        let mut open: Vec<Arc<TcpStream>> = Vec::new();
+        let mut open: Vec<Weak<TcpStream>> = Vec::new();
+        let mut has_warned = false;
         loop {
-            let Ok((stream, _)) = listener.accept() else {
-                thread::sleep(PAUSE);
-                continue;
+            let stream = match listener.accept() {
+                Ok((stream, _)) => stream,
+                Err(error) => {
+                    if !std::mem::replace(&mut has_warned, true) {
+                        output::note(format_args!(
+                            "warning: cannot accept connections for metrics: {error}; check ulimit -n"
+                        ));
+                    }
+                    open.iter().for_each(shed);
+                    thread::sleep(BACK_OFF);
+                    continue;
+                }
             };
+            // The page server needs the other descriptors.
+            let share = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 16;
+            let open_max = share.clamp(1, CONNECTIONS_MAX as u64) as usize;
             loop {
                 // The thread of a connection has a part in it until it ends.
-                open.retain(|stream| Arc::strong_count(stream) > 1);
-                if open.len() < CONNECTIONS_MAX {
+                open.retain(|stream| stream.strong_count() > 0);
+                if open.len() < open_max {
                     break;
                 }
-                // It may have ended just now.
-                let _ = open[0].shutdown(Shutdown::Both);
+                shed(&open[0]);
                 thread::sleep(PAUSE);
             }
             let stream = Arc::new(stream);
-            open.push(Arc::clone(&stream));
+            open.push(Arc::downgrade(&stream));
             let page = Arc::clone(&page);
             let thread = Builder::new().name("plurix-http".to_owned());
             // Who cannot be served finds the connection closed.
@@ -61,6 +78,13 @@ pub(super) fn serve(
     };
     let thread = Builder::new().name("plurix-metrics".to_owned());
     thread.spawn(accept).map(drop)
+}
+
+/// Ends a connection, unless it has already ended.
+fn shed(stream: &Weak<TcpStream>) {
+    if let Some(stream) = stream.upgrade() {
+        let _ = stream.shutdown(Shutdown::Both);
+    }
 }
 
 /// Takes one request and shows the page. Whoever goes away misses nothing that it wanted.

@@ -409,6 +409,21 @@ impl Connection {
         before != self.traffic.received && !self.filled.is_empty()
     }
 
+    /// Makes the connection fail when the peer's host has acknowledged nothing for `timeout`. The
+    /// kernel of a busy or stopped peer still does, as long as little is sent.
+    pub fn detect_host_failure(&self, timeout: Duration) -> io::Result<()> {
+        if self.end_proves_death() {
+            return Ok(());
+        }
+        let probe = Duration::from_secs(1);
+        let keepalive = socket2::TcpKeepalive::new()
+            .with_time(probe)
+            .with_interval(probe);
+        let socket = socket2::SockRef::from(self);
+        socket.set_tcp_keepalive(&keepalive)?;
+        socket.set_tcp_user_timeout(Some(timeout))
+    }
+
     /// Whether something waits to be sent.
     pub fn is_sending(&self) -> bool {
         self.sent < self.output.len() || self.transport.is_sending()

@@ -162,7 +162,9 @@ fn open(address: &Address, client: &Client<'_>) -> Result<Connection, ConnectErr
     let over_unix =
         |stream| Connection::new(Stream::Unix(stream), HANDSHAKE_BYTES_MAX).map_err(unreachable);
     let text = match address {
-        Address::Unix(path) => return over_unix(unix::connect(path).map_err(unreachable)?),
+        Address::Unix(path) => {
+            return over_unix(unix::connect(path, client.timeout).map_err(unreachable)?);
+        }
         Address::Tcp(text) => text,
         Address::Any(_) => {
             let why = "it names several places";
@@ -175,7 +177,7 @@ fn open(address: &Address, client: &Client<'_>) -> Result<Connection, ConnectErr
     let credentials = client.credentials;
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     for socket in text.to_socket_addrs().map_err(unreachable)? {
-        if let Some(stream) = unix::connect_beside(socket) {
+        if let Some(stream) = unix::connect_beside(socket, client.timeout) {
             return over_unix(stream);
         }
         if credentials.keys.is_none() && !credentials.allow_plain(socket.ip()) {

@@ -77,9 +77,9 @@ pub(super) struct Leadership {
     /// It is in force once a majority has so many records.
     opens_at: u64,
     /// When it was last looked whether something is due.
-    ticked: Option<Time>,
+    pub(super) ticked: Option<Time>,
     /// When what each of them has answered was sent.
-    answered: BTreeMap<ServerId, Time>,
+    pub(super) answered: BTreeMap<ServerId, Time>,
     /// Servers that are not needed hear then of what was written since.
     later: Option<Time>,
 }
@@ -159,6 +159,10 @@ impl Replica {
             return self.restart();
         }
         self.tend_members();
+        let is_changing = self.is_changing();
+        if let Some(order) = self.orders.front_mut().filter(|_| !is_changing) {
+            order.probed.get_or_insert(now);
+        }
         self.feed(now, true);
         if let Some(leadership) = &mut self.leadership {
             leadership.ticked = Some(now);

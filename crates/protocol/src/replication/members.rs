@@ -2,7 +2,8 @@
 
 use plurix_wire::servers::{Role, SERVERS_MAX, Server, Servers};
 
-use super::{Command, Replica, config, node_id};
+use super::{Command, Order, Replica, config};
+use crate::Time;
 
 /// A server that lacks no more records than these is up to date.
 pub(super) const LAG_MAX: u64 = 4096;
@@ -10,15 +11,28 @@ pub(super) const LAG_MAX: u64 = 4096;
 impl Replica {
     /// The server at this address may join and count, or is to leave. It is decided after changes under way.
     pub fn change(&mut self, address: String, joins: bool) {
-        self.orders.push_back((address, joins));
+        self.refused.remove(&address);
+        // Clients repeat their request until it has been decided.
+        let latest = self.orders.iter().rfind(|order| order.address == address);
+        if latest.is_none_or(|order| order.joins != joins) {
+            self.orders.push_back(Order {
+                address,
+                joins,
+                probed: None,
+            });
+        }
         self.tend_members();
     }
 
     /// Whether no change of the page servers is under way or ordered.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        let is_agreed = self.servers_at <= self.committed && !self.servers.is_changing();
-        is_agreed && self.orders.is_empty()
+        !self.is_changing() && self.orders.is_empty()
+    }
+
+    /// Whether a membership change has begun and is not yet committed.
+    pub(super) fn is_changing(&self) -> bool {
+        self.servers.is_changing() || self.servers_at > self.committed
     }
 
     /// Whether there is nobody else who counts.
@@ -34,7 +48,7 @@ impl Replica {
 
     /// Begins the next change of the list, if one is wanted and none is under way.
     pub(super) fn tend_members(&mut self) {
-        if !self.is_open() || self.servers.is_changing() || self.servers_at > self.committed {
+        if !self.is_open() || self.is_changing() {
             return;
         }
         let next = self.with_self().or_else(|| self.with_moved());
@@ -53,12 +67,11 @@ impl Replica {
 
     /// A server that is up to date counts from now on, in the place of another one at the same address.
     fn with_learner(&self) -> Option<Servers> {
-        let end = self.log.end().records;
-        let is_up_to_date = |server: &&Server| {
-            let found = self.node.follower_match_index(node_id(server.id));
-            server.role == Role::Learner
-                && found.is_some_and(|found| found.get() > 0 && found.get() + LAG_MAX >= end)
-        };
+        // Promoting a learner that has failed since it caught up could cost the quorum.
+        let ticked = self.leadership.as_ref()?.ticked.unwrap_or_default();
+        let recently = Time(ticked.0.saturating_sub(self.settings.silence_max.0));
+        let is_up_to_date =
+            |server: &&Server| server.role == Role::Learner && self.is_available(server, recently);
         let (id, address) = {
             let learner = self.servers.all.iter().find(is_up_to_date)?;
             (learner.id, learner.address.clone())
@@ -114,7 +127,17 @@ impl Replica {
 
     /// Somebody is invited, or is to leave and not to come back by itself.
     fn with_order(&mut self) -> Option<Servers> {
-        let (address, joins) = self.orders.pop_front()?;
+        let order = self.orders.front()?;
+        let verdict = if order.joins {
+            Ok(())
+        } else {
+            self.check_removal(order)?
+        };
+        let Order { address, joins, .. } = self.orders.pop_front()?;
+        if let Err(why) = verdict {
+            self.refused.insert(address, why);
+            return None;
+        }
         if joins && self.servers.invited.contains(&address) {
             return None;
         }
@@ -123,10 +146,6 @@ impl Replica {
         if joins {
             servers.invited.push(address);
             return (servers.invited.len() <= SERVERS_MAX).then_some(servers);
-        }
-        let stays = |server: &Server| server.role == Role::Voter && server.address != address;
-        if !servers.all.iter().any(stays) {
-            return None;
         }
         let is_learner = |it: &Server| it.role == Role::Learner && it.address == address;
         servers.all.retain(|server| !is_learner(server));
@@ -137,6 +156,8 @@ impl Replica {
 
     fn propose(&mut self, servers: Servers) {
         if !self.node.propose_config(config(&servers)).is_invalid() {
+            // A pending removal must be checked against the new membership.
+            self.orders.iter_mut().for_each(|order| order.probed = None);
             self.log_servers(servers);
         }
     }

@@ -35,6 +35,7 @@ mod following;
 mod leading;
 mod log;
 mod members;
+mod removal;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -50,6 +51,8 @@ use crate::{Span, Time};
 use election::Campaign;
 use leading::{Flow, Leadership};
 use log::Log;
+use removal::Order;
+pub use removal::RemovalRefused;
 
 /// Bounds and times of a replica.
 #[derive(Debug, Clone)]
@@ -189,7 +192,9 @@ pub struct Replica {
     /// The newest list that a majority has.
     agreed: Servers,
     /// Who is to be invited, or to leave, by address.
-    orders: VecDeque<(String, bool)>,
+    orders: VecDeque<Order>,
+    /// Refused removals, by address.
+    refused: BTreeMap<String, RemovalRefused>,
     peers: BTreeMap<ServerId, Peer>,
     generation: Generation,
     /// So many records are on a majority,
@@ -284,6 +289,7 @@ impl Replica {
             servers,
             servers_at,
             orders: VecDeque::new(),
+            refused: BTreeMap::new(),
             peers: BTreeMap::new(),
             generation,
             leader: None,

@@ -337,6 +337,9 @@ impl<D: Disk> Core<D> {
                 role: role.to_owned(),
                 behind: leads.then_some(behind),
                 checkpoint: self.checkpoint_of(server.id),
+                removal_refused: replica
+                    .removal_refused(&server.address)
+                    .map(ToString::to_string),
             }
         });
         let there: Vec<_> = status.collect();

@@ -5,6 +5,7 @@
 //! for its handshake, in what is taken of it at a time, and in what waits for it. Who asks and does not read
 //! is not heard any more until it does.
 
+mod admission;
 mod farewell;
 mod peer;
 mod refusal;
@@ -13,27 +14,24 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::{Duration, Instant};
 
-use plurix_net::handshake::{Caller, ServerHandshake, Standing};
+use plurix_net::handshake::{Caller, Standing};
 use plurix_net::{Address, Connection, Credentials, GLANCES, Listener, NetError, Traffic};
 use plurix_protocol::ConnectionId;
 use plurix_wire::ClusterId;
-use plurix_wire::frame::{HANDSHAKE_BYTES_MAX, Message};
+use plurix_wire::frame::Message;
 use plurix_wire::message::replication::ToServer;
 use plurix_wire::message::{ToLeader, ToStation};
 use rustc_hash::FxHashMap;
 use rustix::event::Timespec;
 use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
 use rustix::fd::{AsFd, OwnedFd};
-use rustix::process::{Resource, getrlimit};
-use tracing::debug;
 
 use super::snooper::Snooper;
 use super::{ServerError, ServerOptions, Wakes, system};
+use admission::{Admission, UNAUTHENTICATED_MAX};
 use peer::{Outflow, Peer, Receive, Stage, doze, rouse};
 use refusal::Refusal;
 
-/// Strangers at a time; of more, the first are turned away.
-const STRANGERS_MAX: usize = 256;
 /// For longer, the kernel has another call, which containers may forbid.
 const SLEEP_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// Events taken from the kernel at a time.
@@ -88,7 +86,9 @@ pub(super) struct Peers {
     epoll: OwnedFd,
     listeners: Vec<Listener>,
     peers: FxHashMap<ConnectionId, Peer>,
+    /// Each station has one connection for its session and one for checkpoints.
     peers_max: usize,
+    admission: Admission,
     /// In the order in which they came.
     strangers: VecDeque<ConnectionId>,
     /// Peers that share memory with this process; the others speak over their sockets.
@@ -147,7 +147,8 @@ impl Peers {
             epoll: watch().map_err(system("cannot watch sockets"))?,
             listeners,
             peers: FxHashMap::default(),
-            peers_max: peers_max(options),
+            peers_max: 2 * options.stations_max as usize + UNAUTHENTICATED_MAX,
+            admission: Admission::default(),
             strangers: VecDeque::new(),
             sharing: 0,
             ready: Vec::new(),
@@ -304,6 +305,7 @@ impl Peers {
             flags: EventFlags::empty(),
             data: EventData::new_u64(0),
         }; EVENTS];
+        let timeout = self.resume_accepting(timeout);
         let limit = Timespec::try_from(timeout.min(SLEEP_MAX)).expect("a few days");
         let count = match epoll::wait(&self.epoll, &mut events[..], Some(&limit)) {
             Ok(count) => count,
@@ -321,49 +323,6 @@ impl Peers {
             }
         }
         Ok(())
-    }
-
-    /// Takes some of those who have connected; epoll names the listener again if there are more.
-    fn accept(&mut self, index: usize) {
-        for _ in 0..EVENTS {
-            // A connection that failed before it was accepted concerns only the one who connects.
-            let Ok(Some(connection)) = self.listeners[index].accept(HANDSHAKE_BYTES_MAX) else {
-                return;
-            };
-            let id = ConnectionId(self.next);
-            self.next += 1;
-            debug!(target: "plurix::server", connection = id.0, "accepted");
-            let is_full = self.peers.len() >= self.peers_max;
-            if (is_full || self.strangers.len() >= STRANGERS_MAX)
-                && let Some(first) = self.strangers.front().copied()
-            {
-                self.turn_away(first, &Refusal::Crowded);
-            } else if is_full {
-                refusal::tell(id, &Refusal::Full(self.peers_max));
-                continue; // It is closed here.
-            }
-            let watched = EventFlags::IN;
-            let data = EventData::new_u64(id.0);
-            if let Err(error) = epoll::add(&self.epoll, &connection, data, watched) {
-                refusal::tell(id, &NetError::Io(error.into()).into());
-                continue;
-            }
-            let handshake = ServerHandshake::new(self.cluster, self.credentials.clone());
-            let handshake = handshake.standing(self.standing.clone());
-            let stage = Stage::Stranger {
-                handshake,
-                since: Instant::now(),
-            };
-            let peer = Peer {
-                connection,
-                caller: Caller::Station,
-                stage,
-                outflow: Outflow::Flows,
-                watched,
-            };
-            self.peers.insert(id, peer);
-            self.strangers.push_back(id);
-        }
     }
 
     /// Goes on with a connection to which something has happened.
@@ -527,12 +486,4 @@ impl Peers {
         }
         self.hot.retain(|hot| *hot != id);
     }
-}
-
-/// The most connections: for each station one of its own and one for recovery lines. Where the process may
-/// not open so many files, some are left for the log and for checkpoints.
-fn peers_max(options: &ServerOptions) -> usize {
-    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let files = usize::try_from(files - files / 4).unwrap_or(usize::MAX);
-    files.min(2 * options.stations_max as usize + STRANGERS_MAX)
 }

@@ -16,6 +16,9 @@ const HEARD_MAX: usize = 64;
 pub(super) const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
 /// Bytes that a peer may ask for beyond what its socket takes.
 const UNREAD_BYTES_MAX: usize = 1 << 20;
+/// The same for another page server. Replication has its own, larger window, and a leader that
+/// stopped reading on a saturated link would miss the acknowledgements that keep it in office.
+const SERVER_UNREAD_BYTES_MAX: usize = 128 << 20;
 /// Who has asked for more and does not read for so long is turned away.
 pub(super) const UNREAD_MAX: Duration = Duration::from_secs(30);
 
@@ -122,7 +125,11 @@ impl Peer {
                 exceeded: (queued > *bytes_max).then(|| exceeded.unwrap_or_else(Instant::now)),
             },
             (Some(false), _) => Outflow::Waits {
-                bytes_max: queued + UNREAD_BYTES_MAX,
+                bytes_max: queued
+                    + match self.caller {
+                        Caller::Server => SERVER_UNREAD_BYTES_MAX,
+                        _ => UNREAD_BYTES_MAX,
+                    },
                 exceeded: None,
             },
         };

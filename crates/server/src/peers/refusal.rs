@@ -23,8 +23,8 @@ pub(super) enum Refusal {
     #[error("no handshake within {HANDSHAKE_MAX:?}")]
     Slow,
     /// The handshake has not ended, and there are as many connections as may wait for theirs, or in all.
-    #[error("no handshake yet, and others have connected since")]
-    Crowded,
+    #[error("too many unauthenticated connections; closing the oldest (ulimit -n is {0})")]
+    Crowded(u64),
     /// There are as many connections as there may be.
     #[error(
         "{0} connections are open; allow more stations, or more open files (ulimit -n), if all are needed"

@@ -63,6 +63,8 @@ pub struct ServerStatus {
     pub behind: Option<u64>,
     /// Its newest checkpoint, as far as that is known.
     pub checkpoint: Option<CheckpointStatus>,
+    /// Why the leader refused the latest request to remove this member, if it did.
+    pub removal_refused: Option<String>,
 }
 
 /// What the leader knows of one member.

@@ -1,0 +1,145 @@
+//! Links between page servers, and administrative commands, when hosts fail silently.
+
+use serde_json::Value;
+
+use crate::common::network::Network;
+use crate::common::{Member, assert_fails, wait_for, wait_until};
+
+/// Three page servers on three hosts.
+struct Cluster {
+    network: Network,
+    servers: Vec<Member>,
+}
+
+impl Cluster {
+    fn start() -> Option<Self> {
+        let mut cluster = Self {
+            network: Network::new(3)?,
+            servers: Vec::new(),
+        };
+        (0..3).for_each(|host| cluster.launch(host));
+        cluster.wait_until_healthy();
+        Some(cluster)
+    }
+
+    fn address(&self, host: usize) -> String {
+        format!("{}:7700", self.network.host(host).ip)
+    }
+
+    fn peers(&self) -> String {
+        [0, 1, 2].map(|host| self.address(host)).join(",")
+    }
+
+    fn launch(&mut self, host: usize) {
+        let (dir, peers) = (self.network.dir().display(), self.peers());
+        let line = format!("page-server --dir {dir}/heap{host} --peers {peers}");
+        let command = self.network.host(host).plurix_with_keys(&line);
+        self.servers.push(Member::spawn(command));
+    }
+
+    fn client(&self, arguments: &str) -> std::process::Command {
+        let line = format!("{arguments} --join {}", self.peers());
+        self.network.switch().plurix_with_keys(&line)
+    }
+
+    /// The role of each host's page server, or nothing while there is no leader.
+    fn roles(&self) -> Vec<String> {
+        let list = self.client("members list --json").output().unwrap().stdout;
+        let list: Vec<Value> = serde_json::from_slice(&list).unwrap_or_default();
+        let role = |host| {
+            let member = list.iter().find(|it| it["address"] == self.address(host))?;
+            let role = member["role"].as_str()?;
+            (role == "lost" || member["behind"] == 0).then(|| role.to_owned())
+        };
+        let roles: Option<_> = (0..3).map(role).collect();
+        roles.unwrap_or_default()
+    }
+
+    fn leader(&self) -> usize {
+        wait_for("a leader", || {
+            self.roles().iter().position(|it| it == "leader")
+        })
+    }
+
+    fn wait_until_lost(&self, host: usize) {
+        wait_until("the loss to be noticed", || {
+            self.roles().get(host).is_some_and(|it| it == "lost")
+        });
+    }
+
+    fn wait_until_healthy(&self) {
+        wait_until("three members", || {
+            let mut roles = self.roles();
+            roles.sort();
+            roles == ["leader", "voter", "voter"]
+        });
+    }
+}
+
+#[test]
+fn links_return_after_a_one_way_partition_and_after_a_reboot() {
+    let Some(mut cluster) = Cluster::start() else {
+        return;
+    };
+    let leader = cluster.leader();
+    let others = [(leader + 1) % 3, (leader + 2) % 3];
+    others
+        .iter()
+        .for_each(|other| cluster.network.block(*other, leader));
+    cluster.wait_until_lost(leader);
+    others
+        .iter()
+        .for_each(|other| cluster.network.unblock(*other, leader));
+    cluster.wait_until_healthy();
+
+    // The others still have half-open connections to the host when it returns.
+    let leader = cluster.leader();
+    cluster.network.crash(leader);
+    cluster.network.attach(leader);
+    cluster.launch(leader);
+    cluster.wait_until_healthy();
+}
+
+#[test]
+fn a_removal_just_after_a_silent_crash_is_refused() {
+    let Some(cluster) = Cluster::start() else {
+        return;
+    };
+    let leader = cluster.leader();
+    let (healthy, lost) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.network.crash(lost);
+    let remove = format!("members remove {}", cluster.address(healthy));
+    let refused = cluster.client(&remove).output().unwrap();
+    assert_fails(&refused, 1, &["quorum", &cluster.address(lost)]);
+}
+
+#[test]
+#[ignore = "waits for TCP keepalive probes"]
+fn a_command_ends_when_the_host_of_its_page_server_crashes() {
+    let Some(network) = Network::new(1) else {
+        return;
+    };
+    let (host, dir) = (network.host(0), network.dir().display());
+    let address = format!("{}:7700", host.ip);
+    let line = format!("page-server --dir {dir}/heap --listen {address} --every 60min");
+    let (server, _) = Member::ready_of(host.plurix_with_keys(&line));
+    // Delays the checkpoint, so that the command is still waiting when the host crashes.
+    if !plurix_skip::require_program("strace", &["-V"]) {
+        return;
+    }
+    let pid = server.pid().as_raw_nonzero();
+    let delay = format!(
+        "-f -o/dev/null -etrace=fsync,fdatasync -einject=fsync,fdatasync:delay_enter=20s -p{pid}"
+    );
+    let _strace = Member::spawn(host.command("strace", &delay));
+    wait_until("strace to attach", || {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+        !status.contains("TracerPid:\t0\n")
+    });
+    let command = format!("checkpoint now --join {address}");
+    let client = Member::spawn(network.switch().plurix_with_keys(&command));
+    std::thread::sleep(std::time::Duration::from_secs(2));
+    network.detach(0);
+    let (code, errors) = client.end();
+    assert_eq!(code, Some(1), "{errors}");
+}

@@ -1,0 +1,91 @@
+//! Decides whether a member can be removed without losing the quorum.
+//!
+//! An open connection does not prove that a member is alive: its host may have crashed a moment ago.
+//! The leader therefore counts only members that acknowledge a heartbeat sent after the request.
+
+use plurix_wire::servers::{Role, Server};
+
+use super::members::LAG_MAX;
+use super::{Replica, node_id};
+use crate::{Span, Time};
+
+/// A queued request to add or remove a member.
+#[derive(Debug, Clone)]
+pub(super) struct Order {
+    pub(super) address: String,
+    pub(super) joins: bool,
+    /// When the first heartbeat was sent after the request reached the front of the queue.
+    pub(super) probed: Option<Time>,
+}
+
+/// Why the leader refused to remove a member.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RemovalRefused {
+    /// No member that can lead would remain.
+    #[error("it is the last page server that stores the heap; add another one first")]
+    LastServer,
+    /// Too few of the remaining voters are available.
+    #[error(
+        "the cluster would lose its quorum, because only {available} of the {remaining} remaining \
+         members are responding and up to date; first restart or remove {}",
+        unavailable.join(", ")
+    )]
+    Quorum {
+        /// Number of remaining voters that are available.
+        available: usize,
+        /// Number of remaining voters.
+        remaining: usize,
+        /// Addresses of the others.
+        unavailable: Vec<String>,
+    },
+}
+
+impl Replica {
+    /// Why the latest request to remove the member at `address` was refused, if it was.
+    #[must_use]
+    pub fn removal_refused(&self, address: &str) -> Option<&RemovalRefused> {
+        self.refused.get(address)
+    }
+
+    /// Returns `None` while the leader is still waiting for acknowledgements.
+    pub(super) fn check_removal(&self, order: &Order) -> Option<Result<(), RemovalRefused>> {
+        let voters = self.servers.all.iter().filter(|it| it.role == Role::Voter);
+        let (leaving, remaining): (Vec<_>, Vec<_>) =
+            voters.partition(|server| server.address == order.address);
+        if leaving.is_empty() {
+            return Some(Ok(()));
+        }
+        if remaining.iter().all(|server| self.is_witness(server.id)) {
+            return Some(Err(RemovalRefused::LastServer));
+        }
+        let probed = order.probed?;
+        let (available, unavailable): (Vec<&Server>, Vec<_>) =
+            (remaining.iter()).partition(|server| self.is_available(server, probed));
+        let can_lead = available.iter().any(|server| !self.is_witness(server.id));
+        if can_lead && 2 * available.len() > remaining.len() {
+            return Some(Ok(()));
+        }
+        let waited = self.leadership.as_ref()?.ticked?.since(probed);
+        (waited > Span(2 * self.settings.silence_max.0)).then(|| {
+            Err(RemovalRefused::Quorum {
+                available: available.len(),
+                remaining: remaining.len(),
+                unavailable: unavailable.iter().map(|it| it.address.clone()).collect(),
+            })
+        })
+    }
+
+    /// Whether `server` is up to date and has acknowledged a message sent at `since` or later.
+    pub(super) fn is_available(&self, server: &Server, since: Time) -> bool {
+        if server.id == self.id() {
+            return true;
+        }
+        let leadership = self.leadership.as_ref();
+        let answered = leadership.and_then(|it| it.answered.get(&server.id));
+        let matched = self.node.follower_match_index(node_id(server.id));
+        let end = self.log.end().records;
+        self.is_reached(server.id)
+            && answered.is_some_and(|answered| *answered >= since)
+            && matched.is_some_and(|it| it.get() > 0 && it.get() + LAG_MAX >= end)
+    }
+}

@@ -1,0 +1,215 @@
+//! The connection of a snapshot transfer, which tells a slow disk from a failed peer.
+//!
+//! Either side may spend a long time in a read, an `fsync` or a checksum pass. A second thread sends
+//! heartbeats meanwhile, so the timeout expires only if the peer's process or the network has failed.
+
+use std::io;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use plurix_net::{Connection, NetError};
+use plurix_wire::message::replication::{HeapPart, ToServer};
+
+/// Number of heartbeats within one timeout.
+const HEARTBEATS: u32 = 10;
+/// Limit for a peer that is alive but does not proceed, for example because its disk hangs.
+const STALL_MAX: Duration = Duration::from_secs(600);
+
+pub(super) struct TransferLink {
+    connection: Mutex<Connection>,
+    timeout: Duration,
+}
+
+impl TransferLink {
+    /// Runs `transfer`, whose waits fail when the peer has been silent for `timeout`.
+    pub(super) fn run<T>(
+        connection: Connection,
+        timeout: Duration,
+        transfer: impl FnOnce(&Self) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let link = &Self {
+            connection: Mutex::new(connection),
+            timeout,
+        };
+        thread::scope(|scope| {
+            let (_running, ended) = channel::<()>();
+            let heartbeats = move || {
+                while ended.recv_timeout(timeout / HEARTBEATS) == Err(RecvTimeoutError::Timeout) {
+                    // The transfer notices a broken connection by itself.
+                    let _ = link.connection().send(&ToServer::Alive);
+                }
+            };
+            let thread = thread::Builder::new().name("plurix-heartbeat".to_owned());
+            thread.spawn_scoped(scope, heartbeats)?;
+            transfer(link)
+        })
+    }
+
+    fn connection(&self) -> MutexGuard<'_, Connection> {
+        self.connection
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sends `message` and waits until the socket has taken it.
+    pub(super) fn send(&self, message: &ToServer) -> io::Result<()> {
+        if self.connection().send(message).map_err(io::Error::other)? {
+            return Ok(());
+        }
+        self.wait(|connection| {
+            if connection.flush()? {
+                return Ok(Some(()));
+            }
+            discard_heartbeats(connection).map(|()| None)
+        })
+    }
+
+    /// Receives the next part of the snapshot.
+    pub(super) fn receive(&self) -> io::Result<HeapPart> {
+        self.wait(|connection| {
+            // What arrived before the peer closed the connection still counts.
+            let received = if connection.has_frame() {
+                Ok(true)
+            } else {
+                connection.receive()
+            };
+            while let Some(message) = connection.next()? {
+                if let ToServer::Heap(part) = message {
+                    return Ok(Some(part));
+                }
+            }
+            received.and_then(|_| connection.flush()).map(|_| None)
+        })
+    }
+
+    /// Waits until the receiver has installed the snapshot. Closing earlier would reset the
+    /// connection and destroy the data that the receiver has not read yet.
+    pub(super) fn wait_for_close(&self) -> io::Result<()> {
+        self.wait(|connection| {
+            let open = discard_heartbeats(connection).and_then(|()| connection.flush());
+            Ok(open.is_err().then_some(()))
+        })
+    }
+
+    fn wait<T>(
+        &self,
+        mut poll: impl FnMut(&mut Connection) -> Result<Option<T>, NetError>,
+    ) -> io::Result<T> {
+        let mut connection = self.connection();
+        let started = Instant::now();
+        let (mut heard, mut heartbeat) = (started, started);
+        loop {
+            let before = connection.traffic().received;
+            if let Some(result) = poll(&mut connection).map_err(io::Error::other)? {
+                return Ok(result);
+            }
+            if connection.traffic().received != before {
+                heard = Instant::now();
+            }
+            for (since, limit, what) in [
+                (heard, self.timeout, "sent nothing"),
+                (started, STALL_MAX, "made no progress"),
+            ] {
+                if since.elapsed() > limit {
+                    let message = format!("the other page server has {what} for {limit:?}");
+                    return Err(io::Error::new(io::ErrorKind::TimedOut, message));
+                }
+            }
+            // The heartbeat thread cannot take the lock during this wait.
+            let period = self.timeout / HEARTBEATS;
+            if heartbeat.elapsed() >= period && !connection.is_sending() {
+                heartbeat = Instant::now();
+                let _ = connection.send(&ToServer::Alive);
+            }
+            connection.wait(period).map_err(io::Error::other)?;
+        }
+    }
+}
+
+fn discard_heartbeats(connection: &mut Connection) -> Result<(), NetError> {
+    connection.receive()?;
+    while connection.next::<ToServer>()?.is_some() {}
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use plurix_net::handshake::{Caller, Client, Progress, ServerHandshake, connect_to};
+    use plurix_net::{Credentials, Listener};
+    use plurix_wire::ClusterId;
+    use plurix_wire::frame::HANDSHAKE_BYTES_MAX;
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(1);
+    /// More than the socket buffers hold.
+    const PARTS: usize = 16;
+
+    fn pair() -> (Connection, Connection) {
+        let listener = Listener::bind(&"127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = listener.address().unwrap();
+        let client = thread::spawn(move || {
+            let client = Client {
+                credentials: &Credentials::default(),
+                cluster: None,
+                shares_memory: false,
+                timeout: Duration::from_secs(60),
+                reads_only: false,
+            };
+            connect_to(&address, &client, Caller::Server).unwrap()
+        });
+        let mut server = loop {
+            match listener.accept(HANDSHAKE_BYTES_MAX).unwrap() {
+                Some(connection) => break connection,
+                None => thread::sleep(Duration::from_millis(1)),
+            }
+        };
+        let mut handshake = ServerHandshake::new(ClusterId([1; 16]), Credentials::default());
+        while matches!(handshake.advance(&mut server).unwrap(), Progress::Waiting) {
+            server.flush().unwrap();
+            server.wait(Duration::from_secs(60)).unwrap();
+            server.receive().unwrap();
+        }
+        server.flush().unwrap();
+        (server, client.join().unwrap().connection)
+    }
+
+    fn send_parts(link: &TransferLink) -> io::Result<()> {
+        let part = ToServer::Heap(HeapPart::Bytes(vec![7; 1 << 20].into()));
+        (0..PARTS).try_for_each(|_| link.send(&part))
+    }
+
+    #[test]
+    fn a_slow_disk_on_either_side_does_not_end_a_transfer() {
+        let (sender, receiver) = pair();
+        let sender = thread::spawn(move || {
+            TransferLink::run(sender, TIMEOUT, |link| {
+                thread::sleep(TIMEOUT * 3 / 2);
+                send_parts(link).and_then(|()| link.wait_for_close())
+            })
+        });
+        let received = TransferLink::run(receiver, TIMEOUT, |link| {
+            link.receive()?;
+            thread::sleep(TIMEOUT * 3 / 2);
+            (1..PARTS).try_for_each(|_| link.receive().map(drop))
+        });
+        received.unwrap();
+        sender.join().unwrap().unwrap();
+    }
+
+    #[test]
+    fn a_silent_peer_ends_every_wait() {
+        let waits: [fn(&TransferLink) -> io::Result<()>; 3] = [
+            send_parts,
+            |link| link.receive().map(drop),
+            TransferLink::wait_for_close,
+        ];
+        for wait in waits {
+            let (connection, _silent) = pair();
+            let error = TransferLink::run(connection, TIMEOUT / 10, wait).unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+        }
+    }
+}
