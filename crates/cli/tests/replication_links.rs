@@ -116,28 +116,27 @@ fn a_removal_just_after_a_silent_crash_is_refused() {
 #[test]
 #[ignore = "waits for TCP keepalive probes"]
 fn a_command_ends_when_the_host_of_its_page_server_crashes() {
-    let Some(network) = Network::new(1) else {
+    let Some(network) = Network::new(2) else {
         return;
     };
     let (host, dir) = (network.host(0), network.dir().display());
     let address = format!("{}:7700", host.ip);
-    let line = format!("page-server --dir {dir}/heap --listen {address} --every 60min");
+    let line = format!(
+        "page-server --dir {dir}/heap --listen {address} --listen unix:{dir}/socket --every 60min"
+    );
     let (server, _) = Member::ready_of(host.plurix_with_keys(&line));
+    let mut options = plurix::Options::default();
+    options.credentials = plurix::net::Credentials::from_dir(&host.keys).unwrap();
+    let socket = format!("unix:{dir}/socket").parse().unwrap();
+    let mut station = plurix::Station::join(&socket, options).unwrap();
+    station.transaction(|tx| tx.alloc(7u64)).unwrap();
     // Delays the checkpoint, so that the command is still waiting when the host crashes.
     if !plurix_skip::require_program("strace", &["-V"]) {
         return;
     }
-    let pid = server.pid().as_raw_nonzero();
-    let delay = format!(
-        "-f -o/dev/null -etrace=fsync,fdatasync -einject=fsync,fdatasync:delay_enter=20s -p{pid}"
-    );
-    let _strace = Member::spawn(host.command("strace", &delay));
-    wait_until("strace to attach", || {
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-        !status.contains("TracerPid:\t0\n")
-    });
+    let _strace = server.delay_fsync();
     let command = format!("checkpoint now --join {address}");
-    let client = Member::spawn(network.switch().plurix_with_keys(&command));
+    let client = Member::spawn(network.host(1).plurix_with_keys(&command));
     std::thread::sleep(std::time::Duration::from_secs(2));
     network.detach(0);
     let (code, errors) = client.end();

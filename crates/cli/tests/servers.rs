@@ -501,3 +501,35 @@ fn a_leader_that_is_alone_waits_for_another_one() {
     bank.goes_on(50);
     bank.ends();
 }
+
+#[test]
+#[ignore = "delays every fsync, for about a minute"]
+fn a_slow_fsync_neither_causes_nor_prevents_an_election() {
+    if !plurix_skip::require_program("strace", &["-V"]) {
+        return;
+    }
+    for durability in ["replicated", "replicated-durable"] {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut servers, _) = Servers::with(dir.path(), &format!("--durability {durability}"));
+        let address = servers.addresses();
+        let status = || -> Value {
+            let status = format!("status --join {address} --json");
+            wait_for("a leader", || {
+                serde_json::from_slice(&output(&status).stdout).ok()
+            })
+        };
+        let mut station = crate::common::join(&address);
+        let (leader, term) = (servers.leader(), status()["term"].clone());
+        let _tracers: Vec<_> = servers
+            .members
+            .iter()
+            .flatten()
+            .map(Member::delay_fsync)
+            .collect();
+        station.transaction(|tx| tx.alloc(7u64)).unwrap();
+        text(&format!("checkpoint now --join {address}"));
+        assert_eq!(status()["term"], term, "{durability}");
+        servers.members[leader] = None;
+        assert_ne!(status()["term"], term, "{durability}");
+    }
+}

@@ -195,7 +195,7 @@ impl PageServer {
             _ => {}
         }
         if let Some(event) = among.others.hear(&mut self.peers, connection, message) {
-            self.core.hear_server(now, event)?;
+            self.peers.blocking(|| self.core.hear_server(now, event))?;
         }
         self.carry_out(now)
     }
@@ -232,7 +232,7 @@ impl PageServer {
     ) -> Result<Turn, ServerError> {
         let among = self.among.as_mut();
         if let Some(event) = among.and_then(|among| among.others.closed(connection, died)) {
-            self.core.hear_server(now, event)?;
+            self.peers.blocking(|| self.core.hear_server(now, event))?;
         } else if self.core.leads() {
             self.core.handle(now, Event::Closed { connection, died });
         }
@@ -246,11 +246,11 @@ impl PageServer {
         };
         if std::mem::take(&mut self.peers.dialed) || among.others.next_timeout() <= Instant::now() {
             for event in among.others.tend(&mut self.peers) {
-                self.core.hear_server(now, event)?;
+                self.peers.blocking(|| self.core.hear_server(now, event))?;
             }
         }
         self.core.keep_log(among.copies.are_under_way());
-        self.core.share(now)?;
+        self.peers.blocking(|| self.core.share(now))?;
         self.tell_standing();
         self.carry_out(now)
     }

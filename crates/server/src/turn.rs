@@ -4,7 +4,8 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use plurix_protocol::leader::Event;
-use plurix_protocol::{ConnectionId, Time};
+use plurix_protocol::{ConnectionId, Time, replication};
+use plurix_wire::message::replication::ToServer;
 use plurix_wire::message::{Request, SessionRefusal, Status, ToLeader, ToStation};
 use plurix_wire::record::Body;
 use plurix_wire::{Incarnation, ServerId};
@@ -68,6 +69,12 @@ impl PageServer {
             }
             let message = ToLeader::Shutdown;
             self.core.handle(now, Event::Message(NOBODY, message));
+        }
+        if std::mem::take(&mut self.peers.stalled)
+            && let Some(replica) = self.core.replica()
+        {
+            let own = replication::Event::Message(replica.id(), ToServer::Stalled);
+            self.core.hear_server(now, own)?;
         }
         self.overhear(now);
         let mut news = heard.drain(..);
@@ -196,7 +203,7 @@ impl PageServer {
                     self.core.handle(now, Event::Receiving(connection));
                 }
             }
-            self.core.tick(now)?;
+            self.peers.blocking(|| self.core.tick(now))?;
             let mut next = Turn::On;
             for connection in self.peers.expire() {
                 let what = What::Closed { died: false };
@@ -299,7 +306,11 @@ impl PageServer {
     /// Lets the running checkpoint go on. Returns at once, unless everybody is to wait for it.
     fn go_on_with_checkpoint(&mut self, now: Time) -> Result<(), ServerError> {
         loop {
-            match self.core.go_on_with_checkpoint(now.max(self.now()))? {
+            let now = now.max(self.now());
+            match self
+                .peers
+                .blocking(|| self.core.go_on_with_checkpoint(now))?
+            {
                 Progress::Rests => return Ok(()),
                 Progress::Waited => {}
                 Progress::Ended(outcome) => self.notices.checkpoint(outcome),

@@ -256,7 +256,7 @@ impl Witness {
         while let Some(command) = self.replica.poll() {
             match command {
                 Command::Save(ballot) => {
-                    let cast = self.store.cast(&ballot);
+                    let cast = self.peers.blocking(|| self.store.cast(&ballot));
                     cast.map_err(system("cannot write the ballot"))?;
                 }
                 Command::Append(records) => {
@@ -307,8 +307,10 @@ impl Witness {
         self.begin(ballot)
     }
 
-    fn confirm(&self, syncs: bool) -> Result<(), ServerError> {
-        let confirmed = self.store.confirm(&self.confirmed, syncs);
+    fn confirm(&mut self, syncs: bool) -> Result<(), ServerError> {
+        let confirmed = self
+            .peers
+            .blocking(|| self.store.confirm(&self.confirmed, syncs));
         confirmed.map_err(system("cannot remember what is confirmed"))
     }
 
@@ -325,7 +327,7 @@ impl Witness {
         });
     }
 
-    fn end(self) -> Result<(), ServerError> {
+    fn end(mut self) -> Result<(), ServerError> {
         self.confirm(true)?;
         self.peers.end();
         Ok(())

@@ -197,6 +197,20 @@ impl Member {
         Pid::from_child(&self.child)
     }
 
+    /// Delays each `fsync` of this process by two seconds, until the returned `strace` is dropped.
+    pub(crate) fn delay_fsync(&self) -> Self {
+        let pid = self.pid().as_raw_nonzero();
+        let calls = "fsync,fdatasync,msync";
+        let line =
+            format!("-f -o/dev/null -etrace={calls} -einject={calls}:delay_enter=2s -p{pid}");
+        let strace = Self::spawn(with_arguments(Command::new("strace"), &line));
+        wait_until("strace to attach", || {
+            let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+            !status.contains("TracerPid:\t0\n")
+        });
+        strace
+    }
+
     pub(crate) fn signal(&self, signal: Signal) {
         kill_process(self.pid(), signal).unwrap();
     }

@@ -64,7 +64,7 @@ impl Replica {
         self.put_off_election(now);
     }
 
-    fn put_off_election(&mut self, now: Time) {
+    pub(super) fn put_off_election(&mut self, now: Time) {
         let Span(silence) = self.settings.silence_max;
         let place = self.place_among(None) * self.settings.heartbeat.0;
         let doubt = u64::from(self.ballot.is_doubtful) * silence;
@@ -174,7 +174,7 @@ impl Replica {
     }
 
     /// Whether this server has asked for votes, and those in doubt may yet count.
-    fn stands(&self) -> bool {
+    pub(super) fn stands(&self) -> bool {
         let campaign = self.campaign.as_ref();
         campaign.is_some_and(|campaign| campaign.release.is_some())
     }

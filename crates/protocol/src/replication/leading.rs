@@ -82,6 +82,8 @@ pub(super) struct Leadership {
     pub(super) answered: BTreeMap<ServerId, Time>,
     /// Servers that are not needed hear then of what was written since.
     later: Option<Time>,
+    /// When a member last reported that it was blocked on its disk.
+    pub(super) stalled: Option<Time>,
 }
 
 impl Leadership {
@@ -105,6 +107,7 @@ impl Replica {
             ticked: None,
             answered: BTreeMap::new(),
             later: None,
+            stalled: None,
         });
         self.leader = None;
         self.peers.values_mut().for_each(|peer| {
@@ -152,8 +155,7 @@ impl Replica {
         if next.is_some_and(|next| now < next) {
             return self.feed(now, false);
         }
-        let silence = self.settings.silence_max;
-        let is_lonely = now.since(self.last_contact(now, true)) > Span(2 * silence.0);
+        let is_lonely = self.has_lost_quorum(now, self.last_contact(now, true));
         if is_lonely && !canary::strikes(Canary::IgnoreLease) {
             // Others have elected somebody else, or nobody can.
             return self.restart();

@@ -36,6 +36,7 @@ mod leading;
 mod log;
 mod members;
 mod removal;
+mod stall;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -53,6 +54,7 @@ use leading::{Flow, Leadership};
 use log::Log;
 use removal::Order;
 pub use removal::RemovalRefused;
+pub use stall::STALL_MAX;
 
 /// Bounds and times of a replica.
 #[derive(Debug, Clone)]
@@ -343,6 +345,7 @@ impl Replica {
             ToServer::Canvass { term, last } => self.canvassed(now, from, term, last),
             ToServer::Backing { term } => self.backed(now, from, term),
             ToServer::Candidacy { term, last } => self.asked_for_vote(now, from, term, last),
+            ToServer::Stalled => self.stalled(now, from),
             ToServer::Vote(vote) => self.take_vote(from, vote),
             ToServer::Append(append) => self.follow(now, from, append),
             ToServer::Appended(appended) => self.appended(from, appended),

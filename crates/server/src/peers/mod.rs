@@ -9,9 +9,11 @@ mod admission;
 mod farewell;
 mod peer;
 mod refusal;
+mod stall;
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use plurix_net::handshake::{Caller, Standing};
@@ -114,6 +116,10 @@ pub(super) struct Peers {
     pub(super) asked: bool,
     /// An attempt to reach another page server has ended.
     pub(super) dialed: bool,
+    /// A [`blocking`](Self::blocking) call has taken longer than a heartbeat period.
+    pub(super) stalled: bool,
+    /// Shared with the watchdog, which only a replicated server has.
+    loan: Option<Arc<Mutex<stall::Loan>>>,
 }
 
 impl Peers {
@@ -143,7 +149,7 @@ impl Peers {
             }
             Ok(epoll)
         };
-        Ok(Self {
+        let mut peers = Self {
             epoll: watch().map_err(system("cannot watch sockets"))?,
             listeners,
             peers: FxHashMap::default(),
@@ -164,7 +170,16 @@ impl Peers {
             synced: false,
             asked: false,
             dialed: false,
-        })
+            stalled: false,
+            loan: None,
+        };
+        if !options.servers.is_empty() {
+            let period = (options.election_timeout / 8).min(Duration::from_millis(100));
+            peers
+                .report_stalls(period)
+                .map_err(system("cannot start a thread"))?;
+        }
+        Ok(peers)
     }
 
     /// The heap that is served here, from now on.

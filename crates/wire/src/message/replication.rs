@@ -39,6 +39,8 @@ pub enum ToServer {
     Alive,
     /// The sender's newest checkpoint.
     Checkpointed(Box<CheckpointStatus>),
+    /// The sender is alive, but blocked on its disk.
+    Stalled,
     /// The whole cluster is to end.
     ShutDown,
     /// Would the receiver vote for the sender, whose log ends here, in this term?

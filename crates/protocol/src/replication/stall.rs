@@ -1,0 +1,42 @@
+//! Keeps a slow disk from being mistaken for a failure.
+//!
+//! A server that is blocked in `fsync` cannot send heartbeats, acknowledgements or votes. Its driver
+//! sends `Stalled` in its place, and passes the same message to its own replica afterwards. The
+//! message only postpones elections and step-downs. It never extends a lease or counts as an
+//! acknowledgement, so it cannot affect safety.
+
+use plurix_wire::ServerId;
+
+use super::Replica;
+use crate::{Span, Time};
+
+/// A disk that blocks for longer than this counts as failed.
+pub const STALL_MAX: Span = Span::from_millis(20_000);
+
+impl Replica {
+    /// Handles a stall of `server`, which may be this server.
+    pub(super) fn stalled(&mut self, now: Time, server: ServerId) {
+        if let Some(leadership) = &mut self.leadership {
+            leadership.stalled = Some(now);
+            return;
+        }
+        let is_leader = self.leader() == Some(server);
+        if is_leader {
+            self.heard = now;
+        }
+        // An election takes several writes, by the candidate and by each voter.
+        let is_electing = self.stands() || self.ballot.voted_for == Some(server);
+        if is_leader || is_electing || server == self.id() {
+            self.put_off_election(now);
+        }
+    }
+
+    /// Whether a leader that last heard from a quorum at `contact` must step down.
+    pub(super) fn has_lost_quorum(&self, now: Time, contact: Time) -> bool {
+        let timeout = Span(2 * self.settings.silence_max.0);
+        let stalled = self.leadership.as_ref().and_then(|it| it.stalled);
+        let is_explained = stalled.is_some_and(|stalled| now.since(stalled) <= timeout);
+        let silence = now.since(contact);
+        silence > timeout && (!is_explained || silence > STALL_MAX)
+    }
+}
