@@ -27,7 +27,7 @@ use super::fingerprint::Fingerprint;
 use super::record;
 use super::run::data_name;
 use super::{TeamError, TeamOptions, statistics, steps, transactional};
-use crate::error::{ErrorKind, Result, is_of_station};
+use crate::error::{ErrorKind, OrCorrupt as _, Result, is_of_station};
 use crate::plain::Plain;
 use crate::ptr::{Pointee, Ptr};
 use crate::station::Station;
@@ -74,6 +74,7 @@ impl Block {
 /// The result of one attempt to enter a team.
 enum Admission {
     Entered {
+        id: TeamId,
         resumes: bool,
     },
     /// The previous run is over and empty, and must be removed first.
@@ -112,6 +113,7 @@ pub(super) fn set_up(
 }
 
 /// Gives `station` a rank in the team, and starts a new run if there is no unfinished one.
+/// Returns the run's identifier.
 ///
 /// Waits for up to [`TeamOptions::patience`] while all ranks are taken: the page server may not yet
 /// have noticed that the predecessor failed, or stations may still be leaving the previous run.
@@ -119,13 +121,13 @@ pub(super) fn enter(
     station: &mut Station,
     team: &TeamOptions,
     fingerprint: Fingerprint,
-) -> Result<()> {
+) -> Result<TeamId> {
     let deadline = Instant::now() + team.patience.min(FOREVER);
     let mut is_reported = false;
     loop {
         station.latest()?;
         let error = match station.transaction(|tx| admit(tx, team, fingerprint)) {
-            Ok(Admission::Entered { resumes }) => {
+            Ok(Admission::Entered { id, resumes }) => {
                 if resumes && team.announce_resume {
                     // Not a trace event: most programs have no subscriber.
                     let _ = writeln!(
@@ -134,7 +136,7 @@ pub(super) fn enter(
                         team.name
                     );
                 }
-                return Ok(());
+                return Ok(id);
             }
             Ok(Admission::Finished(id)) => {
                 free(station, &team.name, id)?;
@@ -164,9 +166,10 @@ fn admit(
         create(tx, team, fingerprint)?;
         return admit(tx, team, fingerprint);
     };
+    let id = id(tx, name)?.or_corrupt("team")?;
     if stations.is_over && !team.retain {
         check_empty(tx, name)?;
-        return Ok(Admission::Finished(id(tx, name)?.unwrap_or_default()));
+        return Ok(Admission::Finished(id));
     }
     let is_set_up = record::regions(tx, name)?.is_some();
     let is_empty = count_inside(tx, name)? == 0;
@@ -176,7 +179,7 @@ fn admit(
     let Some(run) = find(tx, name)? else {
         // Without a fingerprint, only a launcher that has checked its own may resume the run.
         return match team.fingerprint {
-            Some(_) => Ok(Admission::Entered { resumes }),
+            Some(_) => Ok(Admission::Entered { id, resumes }),
             None => Err(changed()),
         };
     };
@@ -193,7 +196,7 @@ fn admit(
         run.processes[rank] = fingerprint.process;
     }
     run.left[rank] = 0;
-    Ok(Admission::Entered { resumes })
+    Ok(Admission::Entered { id, resumes })
 }
 
 fn create(tx: &mut Transaction<'_>, team: &TeamOptions, fingerprint: Fingerprint) -> Result<()> {

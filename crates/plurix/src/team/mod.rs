@@ -6,6 +6,9 @@
 //! next. The memory is that of each worker's own process: a page is fetched when it is first touched, and
 //! what no other station has a copy of is read and written at the machine's own speed.
 //!
+//! Most programs call [`launch()`] from `main` and are started with `plurix run`. [`run()`] is for
+//! programs that manage their own stations:
+//!
 //! ```
 //! use plurix::team::{Program, Region, Setup, TeamOptions, Turn, Worker};
 //! use plurix::{Cluster, Result};

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use plurix_wire::Incarnation;
 use tracing::error;
 use zerocopy::FromZeros;
 
@@ -61,6 +62,8 @@ pub(super) struct Reporter<'t> {
 
 /// Where to, and what was reported last.
 struct Reported {
+    /// The incarnation that looked up the pointers below.
+    incarnation: Incarnation,
     progress: Option<Ptr<u64>>,
     phases: Option<u64>,
     progress_due: Instant,
@@ -81,10 +84,12 @@ impl Reporter<'_> {
         rank: u16,
         (bell, care): (&Receiver<()>, &mut dyn Care),
     ) -> Result<()> {
+        let incarnation = station.incarnation();
         let slot = station.transaction(|tx| statistics::slot(tx, &team.name, rank));
         let regions = station.transaction(|tx| statistics::region_slots(tx, &team.name, rank));
         let now = Instant::now();
         let mut last = Reported {
+            incarnation,
             progress: team.progress.filter(|_| rank == 0),
             phases: None,
             progress_due: now + PROGRESS_PERIOD,
@@ -156,6 +161,10 @@ impl Reporter<'_> {
         now.overheard_pages = counted.overheard_pages;
         now.incarnation = station.incarnation().0;
         station.transaction(|tx| {
+            // Once this station was declared failed, the team's memory may have been freed.
+            if tx.incarnation() != last.incarnation {
+                return Ok(());
+            }
             tx.set(slot, now)?;
             match last.regions {
                 Some(regions) if regions.len() == counted.regions.len() => {

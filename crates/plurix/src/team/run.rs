@@ -11,7 +11,7 @@ use plurix_net::Address;
 use plurix_protocol::team::Consistency;
 use plurix_protocol::team::log::Log;
 use plurix_wire::message::peer::TEAM_MAX;
-use plurix_wire::{PageNumber, Rank};
+use plurix_wire::{PageNumber, Rank, TeamId};
 use tracing::warn;
 
 use super::engine::{Counts, Engine};
@@ -145,12 +145,12 @@ impl Station {
             return Err(TeamError::Size.into());
         }
         let fingerprint = Fingerprint::of::<P>(self, team)?;
-        lifecycle::enter(self, team, fingerprint)?;
+        let run = lifecycle::enter(self, team, fingerprint)?;
         let program = Typed::new(program);
         let mut finish = |tx: &mut Transaction<'_>, report: &Report<Kept>| {
             program.show(report, |report| finish(tx, report))
         };
-        let outcome = self.run_untyped(team, &program, &mut finish);
+        let outcome = self.run_untyped(team, run, &program, &mut finish);
         lifecycle::leave(self, team, &outcome);
         let report = outcome?;
         Ok(report.with(program.take(&report.outputs)))
@@ -159,6 +159,7 @@ impl Station {
     fn run_untyped(
         &mut self,
         team: &TeamOptions,
+        run: TeamId,
         program: &dyn Untyped,
         finish: &mut Finish<'_>,
     ) -> Result<Report<Kept>> {
@@ -174,6 +175,10 @@ impl Station {
                 {
                     warn!(target: "plurix::team", team = team.name, "{why}");
                     self.latest()?;
+                    // The run may have finished meanwhile, and another one may have its name.
+                    if self.transaction(|tx| lifecycle::id(tx, &team.name))? != Some(run) {
+                        return Err(TeamError::Over.into());
+                    }
                 }
                 // The end of the membership is what tells the other stations to continue.
                 Err(ErrorKind::Team(why)) if matches!(**why, TeamError::Excluded { .. }) => {
