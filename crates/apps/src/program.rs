@@ -290,16 +290,15 @@ impl App for Guest {
         if let Some(failure) = &program.failure {
             let _ = writeln!(io::stderr().lock(), "{failure}");
         }
-        let unit = match program.language {
-            Language::C => "recovery lines",
-            Language::Rust => "phases",
-        };
         let mut report = Report::default()
             .with("exit code", program.exit_code)
             .with("state", program.state.name())
             .with("workers", program.seats)
-            .with(unit, program.lines)
             .with("program seconds", program.lasted.as_secs_f64());
+        // The progress of a Rust job is only a sample of its phases.
+        if program.language == Language::C {
+            report = report.with("recovery lines", program.lines);
+        }
         report.exit_code = Some(program.exit_code);
         Ok(match self.kept.take() {
             Some(output) => report.with("output", output),

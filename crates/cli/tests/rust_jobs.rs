@@ -1,5 +1,5 @@
 //! Rust programs as jobs of `plurix run`. The job is this test executable, which then runs only the
-//! test [`job`].
+//! test [`not_a_test_job`].
 
 #![allow(clippy::unwrap_used, reason = "this is a test")]
 
@@ -42,6 +42,7 @@ fn fault(point: &str) -> Result<(), &'static str> {
                     std::thread::park();
                 }
             }
+            Some("stop") if is_first() => kill_process(getpid(), Signal::STOP).unwrap(),
             Some("panic") => panic!("injected panic"),
             Some("error") => return Err("injected error"),
             Some("exit75") => std::process::exit(75),
@@ -97,13 +98,10 @@ fn job_main(phases: u64) -> Result<(), Box<dyn std::error::Error>> {
     Ok(fault("end")?)
 }
 
-/// Not a test: the `main` function of the job.
 #[test]
-fn job() {
-    let Ok(phases) = var("JOB_PHASES") else {
-        return;
-    };
-    let phases = match phases.as_str() {
+#[ignore = "not a test: the main function of the job"]
+fn not_a_test_job() {
+    let phases = match var("JOB_PHASES").unwrap().as_str() {
         "pid" => std::process::id().into(),
         number => number.parse().unwrap(),
     };
@@ -129,7 +127,14 @@ fn run_in(dir: &Path, options: &str, phases: &str, faults: &str) -> Run {
         .args(["--stations", &WORKERS.to_string()])
         .args(options.split_whitespace())
         .arg(std::env::current_exe().unwrap())
-        .args(["--", "--exact", "--nocapture", "-q", "job", "input"])
+        .args([
+            "--",
+            "--ignored",
+            "--nocapture",
+            "-q",
+            "not_a_test_job",
+            "input",
+        ])
         .envs([("JOB_PHASES", phases), ("JOB_FAULTS", faults)])
         .current_dir(dir)
         .output()
@@ -146,7 +151,10 @@ fn run_in(dir: &Path, options: &str, phases: &str, faults: &str) -> Run {
 fn run(options: &str, phases: &str, faults: &str) -> Run {
     let dir = tempfile::tempdir().unwrap();
     let run = run_in(dir.path(), options, phases, faults);
-    for entry in faults.split(' ').filter(|it| it.starts_with(['k', 'h'])) {
+    for entry in faults
+        .split(' ')
+        .filter(|it| it.starts_with(['k', 'h', 's']))
+    {
         let has_struck = dir.path().join(format!("{entry}.done")).exists();
         assert!(has_struck, "{entry}: {}", run.stderr);
     }
@@ -194,6 +202,11 @@ fn output_is_forwarded_once_whenever_a_process_or_its_host_fails() {
         println!("{options}");
         assert_complete(run(options, "5", faults), 5);
     }
+}
+
+#[test]
+fn a_process_that_stops_silently_is_replaced() {
+    assert_complete(run("--apart", "3", "stop@phase2-worker1 stop@end"), 3);
 }
 
 #[test]

@@ -113,10 +113,9 @@ fn a_removed_run_is_not_resumed() {
 
 /// Run by the next test as a process of its own, with the input as a command-line argument.
 #[test]
-fn child_process() {
-    let Ok(address) = std::env::var("COUNT_ADDRESS") else {
-        return;
-    };
+#[ignore = "not a test: the child process of another test"]
+fn not_a_test_child_process() {
+    let address = std::env::var("COUNT_ADDRESS").unwrap();
     let phases = std::env::args().next_back().unwrap().parse().unwrap();
     let program = Count {
         fails_at: std::env::var("COUNT_FAILS").is_ok().then_some(5),
@@ -132,7 +131,12 @@ fn by_default_changed_arguments_are_detected_and_a_resume_is_announced() {
     let cluster = Cluster::local(0).unwrap();
     let run = |phases: &str, environment: &[(&str, &str)]| {
         let output = std::process::Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "--nocapture", "lifecycle::child_process", phases])
+            .args([
+                "--ignored",
+                "--nocapture",
+                "not_a_test_child_process",
+                phases,
+            ])
             .env("COUNT_ADDRESS", cluster.address().to_string())
             .envs(environment.iter().copied())
             .output()
@@ -197,6 +201,23 @@ fn the_same_stations_run_a_team_many_times_in_a_row() {
             assert_eq!(report.outputs, [phases]);
         }
     });
+}
+
+#[test]
+#[ignore = "slow: thousands of teams"]
+fn thousands_of_teams_run_in_constant_space() {
+    let mut cluster = Cluster::local(1).unwrap();
+    let station = &mut cluster.stations()[0];
+    let mut baseline = None;
+    for number in 0..2000 {
+        let team = checkpointed(&format!("team-{number}"), 1);
+        let report = station.run_team(&team, &Count::to(2)).unwrap();
+        assert_eq!(report.outputs, [2]);
+        if number % 500 == 499 {
+            let usage = station.usage().unwrap();
+            assert_eq!(usage, *baseline.get_or_insert(usage));
+        }
+    }
 }
 
 #[test]

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
+use plurix_wire::Incarnation;
 use rustix::fs::{fstat, ftruncate};
 use rustix::io::pread;
 
@@ -27,6 +28,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct Console {
     job: u64,
+    /// The membership of this worker. Once it has ended, the worker may publish nothing.
+    incarnation: Incarnation,
     /// Whether worker threads can lock standard output.
     can_flush: Arc<AtomicBool>,
 }
@@ -41,7 +44,7 @@ fn system(error: impl Into<io::Error>) -> ErrorKind {
 
 impl Console {
     /// Must be called on the thread that calls `launch`.
-    pub(super) fn new(job: u64) -> Result<Self> {
+    pub(super) fn new(job: u64, incarnation: Incarnation) -> Result<Self> {
         io::stdout().flush().map_err(system)?;
         // If `main` holds a `StdoutLock` across the call, a worker that flushes would deadlock.
         let can_flush = Arc::new(AtomicBool::new(false));
@@ -54,7 +57,11 @@ impl Console {
         std::thread::Builder::new().spawn(probe).map_err(system)?;
         // Either outcome is recorded in the flag.
         let _ = probed.recv_timeout(LOCK_TIMEOUT);
-        Ok(Self { job, can_flush })
+        Ok(Self {
+            job,
+            incarnation,
+            can_flush,
+        })
     }
 
     fn flush(&self) -> Result<()> {
@@ -109,6 +116,9 @@ impl Console {
             let Some(at) = State::find(tx, self.job)? else {
                 return Ok(());
             };
+            if !tx.is_alive(self.incarnation) {
+                return Err(TeamError::Fenced.into());
+            }
             if position < tx.get(at)?.published[writer] {
                 return Ok(());
             }

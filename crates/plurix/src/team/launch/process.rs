@@ -152,7 +152,8 @@ impl Process {
         if !station.transaction(|tx| State::set_session(tx, job, slot, session))? {
             restart(LOST, "the job has ended");
         }
-        let console = Console::new(job)?;
+        let console = Console::new(job, station.incarnation())?;
+        side.latest()?;
         console.publish(&mut side, STARTUP, 0)?;
         Ok(Self {
             job,
