@@ -122,8 +122,7 @@ pub(crate) struct ServerSettings {
     /// Declare a station failed after it has sent nothing for this long.
     #[arg(long, global = true, value_name = "TIME", default_value = "2s", value_parser = parse_timeout)]
     failure_timeout: Duration,
-    /// Elect a new leader after the leading page server has sent nothing for this long. Use the same
-    /// value on all page servers and witnesses.
+    /// Elect a new leader after the leading page server has sent nothing for this long.
     #[arg(long, global = true, value_name = "TIME", default_value = "600ms", value_parser = parse_timeout)]
     election_timeout: Duration,
 }

@@ -74,9 +74,8 @@ pub struct ServerOptions {
     pub stations_max: u32,
     /// A station that sends nothing for this long is declared failed. Default: 2 s.
     pub failure_timeout: Duration,
-    /// Followers elect a new leader after the leader has sent nothing for this long. All page servers
-    /// and witnesses of a cluster must use the same value, because the leader's read lease depends
-    /// on it. Default: 600 ms.
+    /// Followers elect a new leader after the leader has sent nothing for this long. A follower
+    /// uses the leader's value if that is longer. Default: 600 ms.
     pub election_timeout: Duration,
     /// Changes that nobody waits for are held back this long, to be sent together.
     pub stream_delay: Duration,

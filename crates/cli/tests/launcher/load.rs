@@ -62,7 +62,7 @@ fn busy_hosts_are_not_declared_failed() {
         return;
     };
     let network = &cluster.network;
-    let arguments = "--log warn jacobi --side 1000 --iterations 1000000";
+    let arguments = "--log warn,plurix::server=info jacobi --side 1000 --iterations 1000000";
     let mut run = cluster.run(network.switch(), arguments);
     run.wait_for_log("phases,");
     if (0..HOSTS).any(|host| network.limit_rate(host, LINK_MEGABITS).is_none()) {
@@ -72,11 +72,12 @@ fn busy_hosts_are_not_declared_failed() {
     let log = run.log();
     let count = |text| log.matches(text).count();
     let detections = count(ROLLBACK) + count(" died ");
+    let elections = count("begins anew");
     println!(
-        "{log}\n{detections} false detections in {seconds} s; the bulk streams took {megabits:.0} \
-         of {LINK_MEGABITS} Mbit/s"
+        "{detections} false detections and {elections} deposed leaders in {seconds} s; the \
+         bulk streams took {megabits:.0} of {LINK_MEGABITS} Mbit/s"
     );
-    assert_eq!(detections, 0);
+    assert_eq!(detections, 0, "{log}");
     // The job is still running, and a real failure produces the messages that were counted.
     network.crash(HOSTS - 1);
     run.wait_for_log(ROLLBACK);

@@ -65,7 +65,7 @@ impl Replica {
     }
 
     pub(super) fn put_off_election(&mut self, now: Time) {
-        let Span(silence) = self.settings.silence_max;
+        let Span(silence) = self.election_timeout;
         let place = self.place_among(None) * self.settings.heartbeat.0;
         let doubt = u64::from(self.ballot.is_doubtful) * silence;
         self.election = now + Span(silence + place + doubt);
@@ -81,7 +81,7 @@ impl Replica {
 
     /// Whether there may be a leader that relies on not being replaced.
     fn hears_leader(&self, now: Time) -> bool {
-        let hears = !self.is_leader_dead && now.since(self.heard) < self.settings.silence_max;
+        let hears = !self.is_leader_dead && now.since(self.heard) < self.election_timeout;
         hears || self.may_speak(now)
     }
 

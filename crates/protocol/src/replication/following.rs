@@ -6,7 +6,7 @@ use plurix_wire::record::Body;
 use plurix_wire::{ServerId, Term};
 
 use super::{Command, Replica, entry, log, node_id, place, position, raft_term};
-use crate::Time;
+use crate::{Span, Time};
 
 impl Replica {
     pub(super) fn follow(&mut self, now: Time, from: ServerId, append: Append) {
@@ -42,6 +42,10 @@ impl Replica {
                 self.base_told = None;
             }
             (self.leader, self.is_leader_dead) = (Some(from), false);
+            self.election_timeout = self
+                .settings
+                .silence_max
+                .max(Span(append.election_timeout_ns));
             self.wait_for_leader(now);
         }
         if let Some(taken) = self.node.actions_mut().append_log_entries.take() {

@@ -27,7 +27,8 @@ use crate::{Span, Time};
 
 /// Messages, and bytes of records in them, that may wait for the answer of one server.
 const UNDER_WAY_MAX: usize = 64;
-const BYTES_UNDER_WAY_MAX: usize = 16 << 20;
+/// Heartbeats queue up behind these bytes, so a larger window would cost the lease on a slow link.
+const BYTES_UNDER_WAY_MAX: usize = 4 << 20;
 /// Heartbeats that a server may leave without an answer before it is asked anew how far it is.
 const UNANSWERED_MAX: u32 = 5;
 
@@ -47,7 +48,7 @@ pub(super) struct Flow {
     /// Bytes of records in each message that it has not answered.
     under_way: VecDeque<usize>,
     /// Heartbeats since its last answer.
-    unanswered: u32,
+    pub(super) unanswered: u32,
     /// It was told that it needs a copy.
     is_behind: bool,
     /// It did not answer in time, lately.
@@ -82,7 +83,7 @@ pub(super) struct Leadership {
     pub(super) answered: BTreeMap<ServerId, Time>,
     /// Servers that are not needed hear then of what was written since.
     later: Option<Time>,
-    /// When a member last reported that it was blocked on its disk.
+    /// When a member last reported that it was blocked on its disk or on a slow link.
     pub(super) stalled: Option<Time>,
 }
 
@@ -230,6 +231,7 @@ impl Replica {
                     end: newest.records,
                     round: flow.round,
                     clock: now.0,
+                    election_timeout_ns: self.settings.silence_max.0,
                     records: records.clone(),
                 };
                 if has_news {
@@ -294,7 +296,7 @@ impl Replica {
     }
 
     /// A server has said how far it is.
-    pub(super) fn appended(&mut self, from: ServerId, appended: Appended) {
+    pub(super) fn appended(&mut self, now: Time, from: ServerId, appended: Appended) {
         let Appended {
             term,
             last,
@@ -321,6 +323,10 @@ impl Replica {
         if let Some(leadership) = &mut self.leadership {
             let answered = leadership.answered.entry(from).or_default();
             *answered = (*answered).max(Time(clock));
+            // A late answer extends no lease, but shows that the link is congested rather than down.
+            if now.since(Time(clock)) > self.settings.silence_max {
+                leadership.stalled = Some(now);
+            }
         }
         let Some(peer) = self.peers.get_mut(&from) else {
             return;

@@ -83,7 +83,7 @@ impl Settings {
             heartbeat: Span(timeout.0 / 6).min(Span::from_millis(100)),
             silence_max: timeout,
             log_bytes_max: 64 << 20,
-            append_bytes_max: 1 << 20,
+            append_bytes_max: 256 << 10,
         }
     }
 }
@@ -209,6 +209,8 @@ pub struct Replica {
     heard: Time,
     /// Its process has ended.
     is_leader_dead: bool,
+    /// This server's election timeout, or that of the most recent leader if it is longer.
+    election_timeout: Span,
     /// In which round the leader was told the oldest place that is known here.
     base_told: Option<u32>,
     /// The newest leadership with whose log this one was found to agree to its end.
@@ -280,6 +282,7 @@ impl Replica {
             }
         }
         let mut replica = Self {
+            election_timeout: settings.silence_max,
             settings,
             ballot,
             address,
@@ -348,7 +351,7 @@ impl Replica {
             ToServer::Stalled => self.stalled(now, from),
             ToServer::Vote(vote) => self.take_vote(from, vote),
             ToServer::Append(append) => self.follow(now, from, append),
-            ToServer::Appended(appended) => self.appended(from, appended),
+            ToServer::Appended(appended) => self.appended(now, from, appended),
             ToServer::TooFarBehind { last }
                 if self.leader == Some(from) && self.log.contains(last) =>
             {

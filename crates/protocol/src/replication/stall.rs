@@ -1,7 +1,8 @@
-//! Keeps a slow disk from being mistaken for a failure.
+//! Keeps a slow disk or a saturated link from being mistaken for a failure.
 //!
 //! A server that is blocked in `fsync` cannot send heartbeats, acknowledgements or votes. Its driver
 //! sends `Stalled` in its place, and passes the same message to its own replica afterwards. The
+//! driver does the same while one long message is in transit, because heartbeats wait behind it. The
 //! message only postpones elections and step-downs. It never extends a lease or counts as an
 //! acknowledgement, so it cannot affect safety.
 
@@ -18,6 +19,10 @@ impl Replica {
     pub(super) fn stalled(&mut self, now: Time, server: ServerId) {
         if let Some(leadership) = &mut self.leadership {
             leadership.stalled = Some(now);
+            // Sending the unanswered records again would only add to the backlog.
+            if let Some(peer) = self.peers.get_mut(&server) {
+                peer.flow.unanswered = 0;
+            }
             return;
         }
         let is_leader = self.leader() == Some(server);

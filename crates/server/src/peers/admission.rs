@@ -142,6 +142,7 @@ impl Peers {
         let peer = Peer {
             connection,
             caller: Caller::Station,
+            in_transit: None,
             stage,
             outflow: Outflow::Flows,
             watched,

@@ -207,6 +207,7 @@ impl Peers {
             Peer {
                 connection,
                 caller: Caller::Server,
+                in_transit: None,
                 stage: Stage::Open,
                 outflow: Outflow::Flows,
                 watched,

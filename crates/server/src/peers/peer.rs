@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use plurix_net::handshake::{Caller, Progress, ServerHandshake};
 use plurix_net::{Connection, NetError};
+use plurix_wire::message::replication::ToServer;
 use rustix::event::epoll::EventFlags;
 
 use super::What;
@@ -22,6 +23,9 @@ const SERVER_UNREAD_BYTES_MAX: usize = 128 << 20;
 /// Who has asked for more and does not read for so long is turned away.
 pub(super) const UNREAD_MAX: Duration = Duration::from_secs(30);
 
+/// A message that takes longer to arrive delays heartbeats noticeably.
+const SLOW_TRANSFER: Duration = Duration::from_millis(100);
+
 /// A way to take what a connection has received.
 pub(super) type Receive = fn(&mut Connection) -> Result<bool, NetError>;
 
@@ -31,6 +35,8 @@ pub(super) struct Peer {
     pub(super) connection: Connection,
     /// What is at the other end, once it was let in.
     pub(super) caller: Caller,
+    /// When a message of another page server began to arrive, or was last reported as slow.
+    pub(super) in_transit: Option<Instant>,
     pub(super) stage: Stage,
     pub(super) outflow: Outflow,
     /// What epoll tells of its socket.
@@ -152,6 +158,20 @@ impl Peer {
         (now.duration_since(*since) > limit).then_some(why)
     }
 
+    /// Returns `true` once per [`SLOW_TRANSFER`] while a single message keeps arriving.
+    fn is_slow_transfer(&mut self) -> bool {
+        if !self.connection.is_receiving() {
+            return false;
+        }
+        let now = Instant::now();
+        let since = self.in_transit.get_or_insert(now);
+        let is_slow = now - *since >= SLOW_TRANSFER;
+        if is_slow {
+            *since = now;
+        }
+        is_slow
+    }
+
     /// Takes what `receive` brings; returns whether there is more than is taken at a time.
     pub(super) fn read(
         &mut self,
@@ -186,9 +206,14 @@ impl Peer {
                     Caller::Server => self.connection.next()?.map(What::Server),
                 };
                 let Some(message) = next else {
-                    received?;
+                    if received? && self.caller == Caller::Server && self.is_slow_transfer() {
+                        // A broken connection shows itself in the next read.
+                        let _ = self.connection.send(&ToServer::Stalled);
+                        hear(What::Server(ToServer::Stalled));
+                    }
                     return Ok(false);
                 };
+                self.in_transit = None;
                 hear(message);
             }
             // Its end, too, is noticed behind the rest.

@@ -39,7 +39,7 @@ pub enum ToServer {
     Alive,
     /// The sender's newest checkpoint.
     Checkpointed(Box<CheckpointStatus>),
-    /// The sender is alive, but blocked on its disk.
+    /// The sender is alive, but blocked on its disk or still receiving a long message.
     Stalled,
     /// The whole cluster is to end.
     ShutDown,
@@ -133,6 +133,8 @@ pub struct Append {
     pub round: u32,
     /// The leader's clock, for the answer.
     pub clock: u64,
+    /// The leader's election timeout in nanoseconds. Its lease relies on followers waiting this long.
+    pub election_timeout_ns: u64,
     /// The records, one after the other, each as in segment 0 of a log.
     #[serde(skip)]
     pub records: Bytes,
