@@ -31,7 +31,7 @@ impl Supervisor {
             let is_impatient = || self.inbox.try_iter().any(|it| matches!(it, Event::Stop));
             for host in remote.end(is_impatient) {
                 self.view.line(format_args!(
-                    "host {host} is unreachable; if it is still running, its agent will stop by itself"
+                    "host {host} is unreachable; if it is still running, its agent will exit after a timeout"
                 ));
             }
         }

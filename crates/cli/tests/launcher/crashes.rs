@@ -15,25 +15,19 @@ use plurix_apps::team::Places;
 use serde_json::Value;
 
 use super::sshd::{Cluster, HOSTS};
-use super::{JACOBI, assert_clean, iterations_for, processes_using};
+use super::{JACOBI, assert_clean, iterations_for, processes_using, start_long_job};
 
 /// Time that the computation takes without a fault.
 const WORK: Duration = Duration::from_secs(3);
 /// The page server with the lowest address founds the cluster and leads it.
 const LEADER: usize = 0;
 
-/// When the victim crashes.
-#[derive(Debug, Clone, Copy)]
-enum Moment {
-    AfterStart(Duration),
-    AtFirstProgress,
-}
-
 #[derive(Debug, Clone, Copy)]
 struct Scenario {
     launcher: usize,
     victim: usize,
-    moment: Moment,
+    /// Time from the start of the command to the crash.
+    delay: Duration,
 }
 
 /// Runs without a fault. Returns the summary.
@@ -54,10 +48,7 @@ fn survive(scenario: Scenario, iterations: u64) -> Value {
         let observer = scope.spawn(|| observe(&cluster, iterations, &is_over));
         let driver = scope.spawn(|| {
             let mut run = cluster.run(network.host(scenario.launcher), &line);
-            match scenario.moment {
-                Moment::AfterStart(delay) => sleep(delay),
-                Moment::AtFirstProgress => run.wait_for_log("phases,"),
-            }
+            sleep(scenario.delay);
             let crashed = Instant::now();
             network.crash(scenario.victim);
             if scenario.victim == scenario.launcher && run.wait() != Some(0) {
@@ -73,7 +64,7 @@ fn survive(scenario: Scenario, iterations: u64) -> Value {
     for survivor in (0..HOSTS).filter(|it| *it != scenario.victim) {
         assert_clean(&cluster.tmp(survivor));
     }
-    // Reports that were under way can arrive after the crash, so recovery is the longest gap.
+    // Reports that were in flight can arrive after the crash, so recovery is the longest gap.
     let gaps = changes.windows(2).filter(|pair| pair[1] > crashed);
     let resumed = gaps.max_by_key(|pair| pair[1] - pair[0]);
     let resumed = resumed.filter(|_| changes[0] < crashed);
@@ -133,15 +124,16 @@ fn join(cluster: &Cluster) -> Option<Station> {
 
 #[test]
 fn a_job_survives_the_host_of_its_leader_and_launcher() {
-    let Some(sample) = undisturbed(200) else {
+    let Some(cluster) = Cluster::start(None) else {
         return;
     };
-    let scenario = Scenario {
-        launcher: LEADER,
-        victim: LEADER,
-        moment: Moment::AtFirstProgress,
-    };
-    survive(scenario, iterations_for(2 * WORK, &sample));
+    let network = &cluster.network;
+    let (_first, line) = start_long_job(|line| cluster.run(network.host(LEADER), line));
+    network.crash(LEADER);
+    let mut second = cluster.run(network.switch(), &line);
+    second.summary();
+    assert!(second.log().contains("attaching"), "{}", second.log());
+    (1..HOSTS).for_each(|survivor| assert_clean(&cluster.tmp(survivor)));
 }
 
 /// `PLURIX_CRASH_RUNS` sets the number of runs (default 100), and `PLURIX_CRASH_SEED` the seed of
@@ -154,9 +146,11 @@ fn a_job_survives_any_host_at_any_moment() {
         variable("PLURIX_CRASH_RUNS", 100),
         variable("PLURIX_CRASH_SEED", 0),
     );
-    let Some(sample) = undisturbed(500) else {
+    let Some(sample) = undisturbed(200) else {
         return;
     };
+    // The time to form the team distorts the first sample.
+    let sample = undisturbed(iterations_for(WORK, &sample)).unwrap();
     let iterations = iterations_for(WORK, &sample);
     let expected = undisturbed(iterations).unwrap();
     let duration = Duration::from_secs_f64(expected["wall_s"].as_f64().unwrap());
@@ -167,7 +161,7 @@ fn a_job_survives_any_host_at_any_moment() {
         let scenario = Scenario {
             victim: seed as usize % HOSTS,
             launcher: seed as usize / HOSTS % HOSTS,
-            moment: Moment::AfterStart(duration.mul_f64(fraction)),
+            delay: duration.mul_f64(fraction),
         };
         print!("seed {seed}, ");
         let summary = survive(scenario, iterations);

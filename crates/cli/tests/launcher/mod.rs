@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::NamedTempFile;
 
-use crate::common::{file, wait_until};
+use crate::common::{file, wait_for, wait_until};
 
 /// A team that is small enough for a busy machine. The iteration count follows.
 const JACOBI: &str = "jacobi --side 64 --json --iterations";
@@ -92,6 +92,29 @@ impl Drop for Launcher {
 fn iterations_for(time: Duration, sample: &Value) -> u64 {
     let fact = |name: &str| sample["facts"][name].as_f64().unwrap();
     (fact("phases") * time.as_secs_f64() / fact("team seconds")) as u64 + 1
+}
+
+/// Returns a launcher whose job is in its first third, and the job's arguments. How many
+/// iterations that takes depends on the build and the load, so shorter jobs may run first.
+fn start_long_job(start: impl Fn(&str) -> Launcher) -> (Launcher, String) {
+    let mut iterations = 400;
+    loop {
+        let arguments = format!("--dir job{iterations} {JACOBI} {iterations}");
+        let mut run = start(&arguments);
+        let done = wait_for("progress", || {
+            if run.child.try_wait().unwrap().is_some() {
+                return Some(iterations);
+            }
+            let log = run.log();
+            let (before, _) = log.rsplit_once(" phases,")?;
+            let (done, _) = before.rsplit_once(' ')?.1.split_once('/')?;
+            done.parse().ok().filter(|done| *done > 0)
+        });
+        if 3 * done < iterations {
+            return (run, arguments);
+        }
+        iterations = iterations_for(Duration::from_secs(4), &run.summary()).max(2 * iterations);
+    }
 }
 
 /// Creates an executable shell script.

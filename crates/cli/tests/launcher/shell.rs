@@ -1,14 +1,13 @@
-//! Hosts that all are this machine, behind a remote shell that executes its arguments directly.
+//! Hosts that all are this machine, reached through a remote shell that executes its arguments directly.
 
 use std::fs;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use rustix::process::{Signal, kill_process};
 use tempfile::TempDir;
 
-use super::{JACOBI, Launcher, assert_clean, iterations_for, processes_using, script};
-use crate::common::{assert_fails, output, plurix, wait_for, wait_until};
+use super::{JACOBI, Launcher, assert_clean, processes_using, script, start_long_job};
+use crate::common::{assert_fails, output, plurix, wait_for};
 
 /// Host `down` refuses connections, and host `vax` has another architecture.
 const SHELL: &str = r#"host=$1; shift
@@ -121,24 +120,16 @@ fn a_job_survives_its_launcher_and_its_agents() {
 #[test]
 fn a_job_that_finished_without_a_launcher_is_collected_from_other_hosts() {
     let hosts = Hosts::new();
-    let sample = hosts.run(&format!("--hosts a,b,c {JACOBI} 100")).summary();
-    let iterations = iterations_for(Duration::from_secs(2), &sample);
-    let line = format!("--dir job --failure-timeout 1s {JACOBI} {iterations}");
-    let mut first = hosts.run(&format!("--hosts a,b,c {line}"));
-    first.wait_for_log("started 3 stations");
-    wait_until("progress or the end", || {
-        first.log().contains("phases") || first.child.try_wait().unwrap().is_some()
-    });
+    let start = |line: &str| hosts.run(&format!("--hosts a,b,c --failure-timeout 1s {line}"));
+    let (first, line) = start_long_job(start);
     drop(first);
     assert_clean(&hosts.tmp);
 
     let mut second = hosts.run(&format!("--hosts x,y,z {line}"));
     assert_eq!(second.summary()["commits"], 0, "{}", second.log());
     assert!(second.log().contains("resuming"), "{}", second.log());
-    assert_eq!(
-        fs::read_dir(hosts.dir.path().join("job")).unwrap().count(),
-        3
-    );
+    let dir = hosts.dir.path().join(line.split(' ').nth(1).unwrap());
+    assert_eq!(fs::read_dir(dir).unwrap().count(), 3, "old replicas remain");
     assert_clean(&hosts.tmp);
 }
 
@@ -148,6 +139,5 @@ fn a_job_without_a_directory_ends_with_its_launcher() {
     let mut run = hosts.run(&format!("--hosts a,b --failure-timeout 1s {ENDLESS}"));
     run.wait_for_log("commits/s");
     drop(run);
-    wait_until("the end", || processes_using(&hosts.tmp).is_empty());
     assert_clean(&hosts.tmp);
 }

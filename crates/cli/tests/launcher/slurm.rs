@@ -9,7 +9,7 @@ use std::time::Duration;
 use plurix_skip::{require_program, skip};
 use serde_json::Value;
 
-use super::{JACOBI, Launcher, assert_clean, iterations_for, path_with};
+use super::{JACOBI, Launcher, assert_clean, path_with, start_long_job};
 use crate::common::network::{Host, Network};
 use crate::common::{PLURIX, file, wait_until};
 
@@ -112,7 +112,7 @@ fn slurm_runs_the_batch_script_and_a_job_that_loses_its_launcher_and_a_node() {
     };
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/slurm/plurix.sbatch");
     let mut sbatch = slurm.client("sbatch", "--output=batch.out --error=batch.err");
-    sbatch.arg(script).args(JACOBI.split(' ')).arg("200");
+    sbatch.arg(script).args(JACOBI.split(' ')).arg("20");
     assert!(sbatch.output().unwrap().status.success());
     wait_until("the end of the batch job", || {
         let jobs = slurm.client("squeue", "--noheader").output().unwrap();
@@ -126,7 +126,6 @@ fn slurm_runs_the_batch_script_and_a_job_that_loses_its_launcher_and_a_node() {
     assert_eq!(sample["stations"], NODES);
     assert_clean(&slurm.tmp());
 
-    let iterations = iterations_for(Duration::from_secs(5), &sample);
     let allocate = format!("--nodes={NODES} --no-kill --no-shell");
     assert!(
         slurm
@@ -136,18 +135,19 @@ fn slurm_runs_the_batch_script_and_a_job_that_loses_its_launcher_and_a_node() {
             .status
             .success()
     );
-    let launch = || {
-        let mut command = slurm.client(PLURIX, &format!("run --dir job {JACOBI} {iterations}"));
+    let launch = |line: &str| {
+        let mut command = slurm.client(PLURIX, &format!("run {line}"));
         command
             .env("SLURM_JOB_ID", "2")
             .env("SLURM_JOB_NODELIST", "node[0-3]");
         Launcher::spawn(command)
     };
-    launch().wait_for_log("phases,");
-    let mut run = launch();
+    let (first, line) = start_long_job(launch);
+    drop(first);
+    let mut run = launch(&line);
     run.wait_for_log("attaching");
     slurm.network.crash(1);
-    // Slurm would notice by itself after SlurmdTimeout.
+    // Slurm would notice only after SlurmdTimeout.
     let down = "update NodeName=node1 State=DOWN Reason=test";
     assert!(slurm.client("scontrol", down).status().unwrap().success());
     run.summary();

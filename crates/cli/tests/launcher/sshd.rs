@@ -3,11 +3,10 @@
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use plurix_skip::{require_program, skip};
 
-use super::{JACOBI, Launcher, assert_clean, iterations_for, path_with, script};
+use super::{JACOBI, Launcher, assert_clean, path_with, script, start_long_job};
 use crate::common::network::{Host, Network};
 use crate::common::{PLURIX, file, wait_until};
 
@@ -104,14 +103,8 @@ fn a_host_that_is_partitioned_from_another_hands_over_its_station() {
     let Some(cluster) = Cluster::start(None) else {
         return;
     };
-    let (switch, line) = (
-        cluster.network.switch(),
-        format!("--page-servers 1 {JACOBI}"),
-    );
-    let sample = cluster.run(switch, &format!("{line} 200")).summary();
-    let iterations = iterations_for(Duration::from_secs(4), &sample);
-    let mut run = cluster.run(switch, &format!("{line} {iterations}"));
-    run.wait_for_log("phases,");
+    let switch = cluster.network.switch();
+    let (mut run, _) = start_long_job(|line| cluster.run(switch, line));
     cluster.network.partition(2, 3);
     run.summary();
     assert!(run.log().contains("moving the stations"), "{}", run.log());

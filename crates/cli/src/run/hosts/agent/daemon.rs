@@ -47,7 +47,7 @@ struct Daemon {
     clock: ActiveClock,
     launchers: BTreeMap<u64, Launcher>,
     connections: u64,
-    /// When any launcher was last heard.
+    /// When the last message from any launcher arrived.
     heard_at: Duration,
     /// Reserves the page server's port between `Prepare` and `Start`.
     responder: Option<Responder>,
@@ -83,7 +83,7 @@ pub(super) fn run(listener: UnixListener) -> anyhow::Result<()> {
         daemon.broadcast(&Reply::Failed(crate::with_causes(error)));
         std::thread::sleep(FLUSH_DELAY);
     }
-    // Connections close only when the process exits, which tells launchers that nothing is left.
+    // Connections close only when the process exits, which shows launchers that nothing is left.
     daemon.stop_members();
     result
 }

@@ -1,5 +1,5 @@
 //! The agent's own membership in the cluster, as an observer. It lets the cluster's failure
-//! detector judge this host, and tells the agent cheaply when the set of stations changes.
+//! detector judge this host, and shows the agent cheaply when the set of stations changes.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -108,7 +108,7 @@ fn observe(
     shared: &Weak<Mutex<View>>,
 ) -> plurix::Result<()> {
     let (joined_at, incarnation) = (Instant::now(), station.incarnation());
-    // A station that was dropped rejoins by itself, possibly under another number.
+    // A station that was dropped rejoins automatically, possibly under another number.
     while options.station.is_none_or(|it| it == station.number())
         && station.incarnation() == incarnation
     {
