@@ -55,9 +55,9 @@ const WORKERS: &str = "PLURIX_WORKERS";
 ///         setup.region(self.0)
 ///     }
 ///
-///     fn phase(&self, worker: &mut Worker<'_>, squares: &Region<u64>, _: u64) -> Result<Turn<()>> {
+///     fn phase(&self, worker: &mut Worker<'_>, data: &Region<u64>, _: u64) -> Result<Turn<()>> {
 ///         let part = worker.part(self.0);
-///         for (square, n) in worker.write(*squares, part.clone())?.iter_mut().zip(part) {
+///         for (square, n) in worker.write(*data, part.clone())?.iter_mut().zip(part) {
 ///             *square = (n * n) as u64;
 ///         }
 ///         Ok(Turn::Done(()))

@@ -241,7 +241,7 @@ impl Process {
         Ok(values)
     }
 
-    /// From now on, a failure of the team does not by itself restart this process.
+    /// From now on, a failure of the team alone does not restart this process.
     pub(super) fn tolerate_failures(&self) {
         TOLERATES_FAILURES.store(true, Ordering::SeqCst);
     }
@@ -311,7 +311,7 @@ fn restart_on_failure<T>(result: Result<T>) -> Result<T> {
 
 /// Exits, and asks the station for a restart. The station discards all unpublished output.
 fn restart(code: i32, reason: &str) -> ! {
-    // The file tells this exit from one of the program with the same code.
+    // The file distinguishes this exit from one of the program with the same code.
     let written = var_os(environment::REASON).map(|path| std::fs::write(path, reason));
     if !matches!(written, Some(Ok(()))) {
         eprintln!("error: {reason}");
