@@ -7,11 +7,14 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use plurix::checkpoints::{InspectError, inspect};
+use plurix::checkpoints::inspect;
 use rustix::fs::{FlockOperation, flock};
 
 use crate::run::hosts::protocol::Replica;
 use crate::run::hosts::spawn;
+
+/// The file that makes a directory a replica.
+const IDENTITY: &str = "cluster";
 
 /// The replica in `dir` with the most recent checkpoint. The heap of a local run counts too.
 ///
@@ -21,13 +24,15 @@ pub(super) fn newest(dir: &Path) -> anyhow::Result<Option<Replica>> {
     let (mut replicas, mut failure) = (Vec::new(), None);
     for name in names(dir).chain([".".to_owned()]) {
         let path = dir.join(&name);
+        if !path.join(IDENTITY).exists() {
+            continue;
+        }
         match inspect(&path) {
             Ok(found) => {
                 let commits = found.checkpoints().iter().map(|it| it.status().commit);
                 let commit = commits.max().unwrap_or(0);
                 replicas.push(Replica { name, commit });
             }
-            Err(InspectError::NoStore { .. }) => {}
             Err(error) => failure = Some((path, error)),
         }
     }
@@ -58,7 +63,7 @@ pub(super) fn remove_obsolete(dir: PathBuf, current: Vec<String>) {
             let path = dir.join(name);
             if let Some(_lock) = lock(&path) {
                 // Without this file a partly removed directory is not taken for a replica.
-                let _ = fs::remove_file(path.join("cluster"));
+                let _ = fs::remove_file(path.join(IDENTITY));
                 let _ = fs::remove_dir_all(&path);
             }
         }
@@ -76,4 +81,21 @@ fn names(dir: &Path) -> impl Iterator<Item = String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
     names.filter(|name| name.starts_with("server-"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leftovers_are_no_replicas_but_a_damaged_replica_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let replica = dir.path().join("server-1-0123abcd");
+        fs::create_dir(&replica).unwrap();
+        fs::write(replica.join("lock"), "").unwrap();
+        fs::write(dir.path().join("notes"), "").unwrap();
+        assert!(newest(dir.path()).unwrap().is_none());
+        fs::write(replica.join(IDENTITY), "damaged").unwrap();
+        assert!(newest(dir.path()).is_err());
+    }
 }
