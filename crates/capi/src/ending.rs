@@ -71,6 +71,8 @@ pub(crate) fn report(error: &plurix::Error) -> i32 {
         | ErrorKind::NotRun
         | ErrorKind::RolledBack { .. }
         | ErrorKind::Refused(SessionRefusal::UnknownIncarnation) => LOST,
+        // The slot's previous worker has outlived its station, and the job continues with it.
+        ErrorKind::Refused(SessionRefusal::StationTaken(_)) => LOST,
         _ => RETRY,
     }
 }

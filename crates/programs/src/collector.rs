@@ -26,6 +26,8 @@ pub const RETAINED_JOBS: usize = 1000;
 pub const RETAINED_BYTES: u64 = 1 << 30;
 /// The root that holds the incarnation of the station that is collecting, or zero.
 const CLAIM: &str = "programs/collector";
+/// Maximum time for which a station that exits waits for its collector.
+const EXIT_GRACE: Duration = Duration::from_millis(500);
 /// Bounds of the back-off after a collection has failed.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
@@ -88,6 +90,18 @@ impl Collector {
             "warning: cannot free the memory of finished jobs, retrying in {} s: {error}",
             delay.as_secs()
         )))
+    }
+}
+
+impl Drop for Collector {
+    /// Lets a short collection finish. In invalidate mode, a session that ends with its process
+    /// loses its last commits, which can roll the heap back.
+    fn drop(&mut self) {
+        let start = Instant::now();
+        let is_running = |thread: &JoinHandle<_>| !thread.is_finished();
+        while self.thread.as_ref().is_some_and(is_running) && start.elapsed() < EXIT_GRACE {
+            std::thread::sleep(Duration::from_millis(1));
+        }
     }
 }
 
