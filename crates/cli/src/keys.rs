@@ -79,7 +79,7 @@ fn days() -> clap::builder::RangedI64ValueParser<u32> {
 /// A certificate in JSON.
 #[derive(Debug, Serialize)]
 struct Output<'a> {
-    path: &'a Path,
+    path: String,
     #[serde(flatten)]
     certificate: &'a Certificate,
 }
@@ -117,7 +117,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         }
     };
     let output = Output {
-        path: &path,
+        path: path.display().to_string(),
         certificate: &certificate,
     };
     output::reply(options.json, &output, show)
@@ -145,7 +145,7 @@ fn file_of(path: &Path) -> PathBuf {
 }
 
 fn show(Output { path, certificate }: &Output<'_>) {
-    output::line(format_args!("file      {}", path.display()));
+    output::line(format_args!("file      {path}"));
     output::line(format_args!("name      {}", certificate.name()));
     output::line(format_args!("issuer    {}", certificate.issuer()));
     output::line(format_args!("serial    {}", certificate.serial()));

@@ -41,7 +41,7 @@ pub(crate) struct ManOptions {
 /// The pages that were written.
 #[derive(Debug, Serialize)]
 struct Written {
-    pages: Vec<PathBuf>,
+    pages: Vec<String>,
 }
 
 /// Prints a script for a shell.
@@ -60,6 +60,10 @@ pub(crate) fn man(options: &ManOptions) -> anyhow::Result<Exit> {
     std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
     let mut pages = Vec::new();
     page(arguments::grammar(), "plurix", dir, &mut pages)?;
+    let pages = pages
+        .iter()
+        .map(|page| page.display().to_string())
+        .collect();
     output::reply(options.json, &Written { pages }, |Written { pages }| {
         output::line(format_args!("{} pages in {}", pages.len(), dir.display()));
     })

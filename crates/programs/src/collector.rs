@@ -21,7 +21,7 @@ use crate::submit::Texts;
 use crate::{HostOptions, Output, slots};
 
 /// Number of finished jobs whose records and output are retained.
-pub const RETAINED_JOBS: usize = 1000;
+pub const RETAINED_JOBS: usize = if cfg!(test) { 100 } else { 1000 };
 /// Total size of their output, in bytes. The most recent job is retained in any case.
 pub const RETAINED_BYTES: u64 = 1 << 30;
 /// The root that holds the incarnation of the station that is collecting, or zero.

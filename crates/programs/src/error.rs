@@ -72,7 +72,8 @@ pub enum ProgramError {
     /// The heap has no free address range for the job's memory.
     #[error(
         "the job needs {} MiB of contiguous address space, which the heap does not have; lower \
-         --memory or --workers, or use a larger heap (page-server --heap-bytes)",
+         --memory or --workers, or use a larger heap (page-server --heap-bytes), which may \
+         need a higher `ulimit -v`",
         bytes >> 20
     )]
     AddressSpace {

@@ -36,13 +36,15 @@ fn discard(server: &mut Server, snapshot: CommitNumber) -> LineAnswer {
         run: PageRun::new(PageNumber(1), 2),
         snapshot,
     };
-    say(server, LineRequest::Discard(request)).unwrap()
+    say(server, LineRequest::Discard(request)).expect("an answer")
 }
 
 fn checkpoint(server: &mut Server) {
     server.handle(wanted());
-    while !server.finish(true) {
+    // None begins if nothing has changed since the last one.
+    if server.running.is_some() {
         server.collect(16);
+        assert!(server.finish(true));
     }
 }
 

@@ -18,7 +18,8 @@ use std::fs::Permissions;
 use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
+
+use clap::builder::{PathBufValueParser, TypedValueParser, ValueParser, ValueParserFactory};
 
 use tempfile::{Builder, NamedTempFile};
 
@@ -41,12 +42,20 @@ enum Format {
     Svg,
 }
 
-impl FromStr for TimelineFile {
-    type Err = String;
+impl ValueParserFactory for TimelineFile {
+    type Parser = ValueParser;
+
+    fn value_parser() -> ValueParser {
+        PathBufValueParser::new().try_map(Self::try_from).into()
+    }
+}
+
+impl TryFrom<PathBuf> for TimelineFile {
+    type Error = String;
 
     /// The ending of the name says which format it is.
-    fn from_str(text: &str) -> Result<Self, String> {
-        let path = PathBuf::from(text);
+    fn try_from(path: PathBuf) -> Result<Self, String> {
+        let text = path.display();
         let format = match path.extension().and_then(|ending| ending.to_str()) {
             Some("json") => Format::Chrome,
             Some("html") => Format::Html,
@@ -114,11 +123,11 @@ mod tests {
             ("b/c.html", Format::Html),
             ("d.e.svg", Format::Svg),
         ] {
-            let file: TimelineFile = name.parse().unwrap();
+            let file = TimelineFile::try_from(PathBuf::from(name)).unwrap();
             assert_eq!(file.format, format, "{name}");
         }
         for name in ["", "json", "a.png", "a.JSON", "a.html/"] {
-            let file = name.parse::<TimelineFile>();
+            let file = TimelineFile::try_from(PathBuf::from(name));
             assert!(file.is_err() || name.ends_with('/'), "{name}");
         }
     }
@@ -128,7 +137,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = |name: &str| -> TimelineFile {
             let path = directory.path().join(name);
-            path.to_str().unwrap().parse().unwrap()
+            path.try_into().unwrap()
         };
         file("a.svg").check().unwrap();
         assert!(file("missing/a.svg").check().is_err());
