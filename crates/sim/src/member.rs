@@ -181,7 +181,7 @@ impl World {
         let crashes = Kind::Ended(Lane::Station(index));
         self.tell(crashes, format_args!(": crash"));
         self.succeed(index);
-        self.end_team();
+        self.station_died(index);
     }
 
     /// A station's process ends in order; one comes back in its place.
@@ -340,7 +340,8 @@ impl World {
                     "station {index} insists on a number that it never asked for"
                 );
                 process.refusals += 1;
-                if process.refusals > REFUSALS_MAX {
+                // After a silent crash, the number stays taken for a whole failure timeout.
+                if process.refusals > REFUSALS_MAX && self.plan.team.silent.is_none() {
                     // A stranger has taken the number while this one was away.
                     member.number = None;
                     self.crash_member(index);

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use plurix_protocol::{ConnectionId, Time};
+use plurix_wire::message::Life;
 
 use crate::nemesis::Fault;
 use crate::network::Side;
@@ -30,6 +31,12 @@ pub(crate) enum Event {
     Gather(u64),
     /// Something breaks.
     Fault(Fault),
+    /// The next planned silent fault is injected, if this team still exists.
+    SilentFault(u64),
+    /// A spare host may take over from a station whose host is unresponsive until this time.
+    Replace(usize, Time),
+    /// The old host of a replaced station returns, with this incarnation.
+    Zombie(usize, Life),
     /// Nothing breaks any more.
     Heal,
 }
@@ -51,6 +58,8 @@ pub(crate) enum Due {
     Demands(u64),
     /// The keeper of a station of this team looks what there is to be done.
     Keep(u64),
+    /// A station of this team ticks its failure detection.
+    Watch(u64),
     /// The log's sync returns.
     Synced,
     /// The sync that the leader asked for, while it serves everybody, has ended.

@@ -251,6 +251,18 @@ pub enum Mark {
         DatagramLost = "datagram sent again",
         /// A data race was named.
         RaceNamed = "race named",
+        /// A station left its team because the cluster had removed a peer.
+        PeerDeclaredFailed = "peer declared failed",
+        /// A station found that the cluster had removed it.
+        StationFenced = "station fenced",
+        /// A station gave up a silent link to a reachable peer.
+        LinkStalled = "link stalled",
+        /// A station left the cluster because it could not reach a peer.
+        StationExcluded = "station excluded",
+        /// A checkpoint client closed a connection that was silent or led to a former leader.
+        CheckpointConnectionReplaced = "checkpoint connection replaced",
+        /// The page server refused a checkpoint request of a removed station.
+        RemovedStationRefused = "removed station refused",
     }
 }
 }

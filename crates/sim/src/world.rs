@@ -317,6 +317,9 @@ impl World {
             Event::DiskFree => self.mend_disk(),
             Event::Gather(number) => return self.gather(number),
             Event::Fault(fault) => return self.fault(fault),
+            Event::SilentFault(team) => return self.next_silent_fault(team),
+            Event::Replace(member, until) => self.replace_station(member, until),
+            Event::Zombie(member, life) => self.zombie_returns(member, life),
             Event::Heal if self.phase != Phase::Chaos => {}
             Event::Heal if self.tally.commits < self.commits_least => {
                 self.queue.push(self.now + self.plan.chaos, Event::Heal);
@@ -344,6 +347,7 @@ impl World {
             Due::Step(team, worker) => self.run_worker(team, worker),
             Due::Demands(team) => self.meet_demands(team, member),
             Due::Keep(team) => self.keep(team, member),
+            Due::Watch(team) => self.tick_detectors(team, member),
             _ => self.member_tick(member),
         }
     }
@@ -370,6 +374,12 @@ impl World {
     /// When the process that the event happens to will notice it, if it is not now.
     fn deferred(&mut self, now: Time, event: &Event) -> Option<Time> {
         if let Event::Deliver(connection, side) = *event
+            && let Some(later) = self.network.held_until(now, connection, side)
+        {
+            return Some(later);
+        }
+        if let Event::Closed(connection, side) = *event
+            && self.has_silent_faults()
             && let Some(later) = self.network.held_until(now, connection, side)
         {
             return Some(later);
@@ -437,6 +447,9 @@ impl World {
             return Ok(());
         };
         match (side, parties) {
+            (_, Parties::Team(stations)) if self.has_silent_faults() => {
+                self.leave_team(stations[side as usize], "a link was closed")?;
+            }
             // Whoever ends a team takes all of its connections away.
             (_, Parties::Team(_)) => {}
             (Side::Server, _) => self.tell_leader(leader::Event::Closed { connection, died })?,

@@ -54,6 +54,15 @@ fn many_teams_pass_and_reach_all_edges() {
         "give-up",
         "freeze-station",
         "forge-message",
+        "silent-crash",
+        "silent-leader-crash",
+        "pause",
+        "brief-pause",
+        "suspend-all",
+        "half-open",
+        "isolate-host",
+        "partition-peers",
+        "partition-peers-one-way",
     ] {
         assert!(tally.struck.contains_key(fault), "never: {fault}");
     }

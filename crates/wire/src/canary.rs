@@ -198,6 +198,14 @@ canaries! {
     LogAbsentPage = "log-absent-page", one in 1;
     /// Workers that have stayed go on while their memory is in the past.
     LiftEarly = "lift-early", one in 1;
+    /// A team ignores that the cluster has removed one of its stations.
+    IgnoreMembership = "ignore-membership", one in 1;
+    /// A silent link between two stations never leads to a verdict.
+    IgnoreLinkSilence = "ignore-link-silence", one in 1;
+    /// The checkpoint client's connection never times out.
+    NoCheckpointTimeout = "no-checkpoint-timeout", one in 1;
+    /// The leader serves checkpoint requests of a station that it has removed.
+    ServeRemoved = "serve-removed", one in 1;
 }
 
 impl Canary {
@@ -250,6 +258,10 @@ impl Canary {
                 | Self::ForgetLastStores
                 | Self::LogAbsentPage
                 | Self::LiftEarly
+                | Self::IgnoreMembership
+                | Self::IgnoreLinkSilence
+                | Self::NoCheckpointTimeout
+                | Self::ServeRemoved
         )
     }
 

@@ -229,11 +229,12 @@ impl Leader {
         request: LineRequest,
     ) {
         let member = self.members.of_incarnation(life.incarnation);
-        let Some(slot) = member.filter(|_| life.generation == self.generation) else {
-            return self.answer(connection, LineAnswer::Lost(LineRefusal::NotAMember));
-        };
-        // A checkpoint upload can saturate the link and delay the session's heartbeats.
-        self.members.heard(slot, now);
+        match member.filter(|_| life.generation == self.generation) {
+            // A checkpoint upload can saturate the link and delay the session's heartbeats.
+            Some(slot) => self.members.heard(slot, now),
+            None if canary::strikes(Canary::ServeRemoved) => {}
+            None => return self.answer(connection, LineAnswer::Lost(LineRefusal::NotAMember)),
+        }
         let handed = match request {
             LineRequest::Ping => return self.answer(connection, LineAnswer::Pong),
             LineRequest::Ask(team) => {

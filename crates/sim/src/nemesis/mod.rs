@@ -4,6 +4,7 @@
 mod disk;
 mod network;
 mod process;
+mod silent;
 
 use plurix_protocol::Time;
 
@@ -105,6 +106,28 @@ pub(crate) enum Fault {
         /// Somebody says to a station of his team what nobody may say.
         ForgeMessage = "forge-message",
     }
+    /// Faults of teams that close no connection.
+    SILENT {
+        /// A station's host loses power.
+        CrashHost = "silent-crash",
+        /// The leader's host vanishes, and another leader takes over its disk.
+        CrashLeaderHost = "silent-leader-crash",
+        /// A station is paused, often for longer than the failure timeout.
+        PauseHost = "pause",
+        /// A station is paused for much less than the failure timeout.
+        PauseBriefly = "brief-pause",
+        /// All stations and the leader are paused for the same time.
+        SuspendAll = "suspend-all",
+        /// A session, checkpoint connection or team link stays open, but never delivers again in
+        /// one or both directions.
+        HalfOpen = "half-open",
+        /// A station reaches neither the leader nor its peers for a while.
+        IsolateHost = "isolate-host",
+        /// Two stations reach the leader but not each other, for a while or for good.
+        PartitionPeers = "partition-peers",
+        /// Packets from one station to another are dropped, for a while or for good.
+        PartitionOneWay = "partition-peers-one-way",
+    }
 }
 }
 
@@ -166,6 +189,17 @@ impl World {
     }
 
     fn strike(&mut self, fault: Fault) -> Result<(), Violation> {
+        if Fault::SILENT.contains(&fault) {
+            match self.inject_silent_fault(fault) {
+                Some(end) => self.team.liveness.failure(end),
+                None => {
+                    let end = self.frozen().into_iter().map(|(_, until)| until).max();
+                    self.team.liveness.delay(self.now, end.unwrap_or_default());
+                }
+            }
+            return Ok(());
+        }
+        self.team.liveness.failure(self.now);
         match fault {
             Fault::KillLeader => self.end_leader(server::End::Kill),
             Fault::KillLeaderWriting => {
@@ -175,7 +209,9 @@ impl World {
             Fault::PowerCut => {
                 self.end_leader(server::End::PowerCut);
                 // What its stations have seen of the heap may be gone.
-                self.end_team();
+                if !self.has_silent_faults() {
+                    self.end_team();
+                }
             }
             Fault::FreezeLeader => self.server.frozen_until = self.now + self.stop_span(),
             Fault::SlowLeader => self.server.pace = self.slow_pace(500),

@@ -80,6 +80,7 @@ impl World {
         let until = self.now + self.chance.around(mean);
         self.note(format_args!("{members:?} parted, {sides:?} hears nothing"));
         self.network.part(self.now, members, sides, until);
+        self.team.liveness.failure(until);
     }
 
     /// At least one station, and each other one with this chance.

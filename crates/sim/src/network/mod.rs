@@ -10,6 +10,7 @@
 //!     ( )    black hole: accepts, never gives     only silence tells
 //! ```
 
+mod hosts;
 mod rings;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -138,6 +139,8 @@ pub(crate) struct Network {
     links: BTreeMap<ConnectionId, Link>,
     connections: u64,
     walls: Vec<Wall>,
+    /// Until when packets from one station to another are dropped.
+    blocks: BTreeMap<[usize; 2], Time>,
     /// Until then frames take any time of a wide range, each its own.
     squall_until: Time,
     seed: u64,
@@ -158,6 +161,7 @@ impl Network {
             links: BTreeMap::new(),
             connections: 0,
             walls: Vec::new(),
+            blocks: BTreeMap::new(),
             squall_until: Time(0),
             seed,
             random: Random::new(seed, Purpose::Network),
@@ -218,7 +222,9 @@ impl Network {
     /// Until when a frame that is due at this end is held by a wall.
     pub(crate) fn held_until(&self, now: Time, id: ConnectionId, at: Side) -> Option<Time> {
         let link = self.links.get(&id).filter(|link| link.shared.is_none())?;
-        let member = link.parties.member()?;
+        let Some(member) = link.parties.member() else {
+            return self.blocked_until(now, id, at);
+        };
         let walls = self.walls.iter().filter(|wall| wall.until > now);
         let own = walls.filter(|w| w.members.contains(&member) && w.sides.contains(&at));
         own.map(|wall| wall.until).max()

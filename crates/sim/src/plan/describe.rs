@@ -17,10 +17,11 @@ impl fmt::Display for Plan {
                 ""
             };
             let logs = if team.has_logs { ", with logs" } else { "" };
+            let silent = team.silent.as_ref().map_or("", |_| ", with silent faults");
             return write!(
                 f,
                 "a team of {stations} stations and {workers} workers, {regions} regions, \
-                 {intervals} intervals{race}{logs}{memory}"
+                 {intervals} intervals{race}{logs}{memory}{silent}"
             );
         }
         let (mix, stations, observers) = (self.mix, self.stations, self.observers);

@@ -6,6 +6,7 @@
 mod describe;
 mod lines;
 mod mix;
+mod silent;
 mod situation;
 mod team;
 
@@ -186,6 +187,7 @@ impl Plan {
         if let Some(situation) = plan.situation {
             situation.arrange(&mut plan, &mut rare);
         }
+        plan.add_silent_crashes(seed);
         plan
     }
 

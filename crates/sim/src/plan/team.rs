@@ -8,6 +8,7 @@ use plurix_wire::message::PageRun;
 use plurix_wire::{Durability, PageNumber};
 
 use super::lines::LinePlan;
+use super::silent::SilentPlan;
 use super::{Plan, leader};
 use crate::nemesis::Fault;
 use crate::network::Weather;
@@ -57,6 +58,8 @@ pub(crate) struct TeamPlan {
     pub(crate) has_race: bool,
     /// All stations are on one host, and have the same memory.
     pub(crate) is_common: bool,
+    /// Hosts and links fail silently, and stations must detect that by themselves.
+    pub(crate) silent: Option<SilentPlan>,
 }
 
 /// What becomes of datagrams.
@@ -114,6 +117,7 @@ impl Plan {
                 }
             }
         }
+        self.draw_silent_faults(seed);
     }
 }
 
@@ -150,6 +154,7 @@ impl TeamPlan {
             has_race: random.chance(15),
             snoop: None,
             is_common: false,
+            silent: None,
             lines: LinePlan::default(),
         }
     }

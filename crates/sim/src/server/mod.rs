@@ -298,6 +298,7 @@ impl World {
         bytes: &[u8],
     ) -> Result<(), Violation> {
         let message: ToLeader = frame::decode(bytes).map_err(broken)?;
+        self.note_requester(connection, &message);
         self.note_offer(connection, &message);
         self.note_names(&message)?;
         if let Some(meter) = &mut self.meter {
@@ -460,6 +461,9 @@ impl World {
 
     /// Sends what is no batch.
     fn say(&mut self, connection: ConnectionId, message: &ToStation) -> Result<(), Violation> {
+        if let ToStation::RecoveryLine(answer) = message {
+            self.check_answer(connection, answer)?;
+        }
         match message {
             ToStation::Welcome(welcome) => {
                 let (durability, model) = (&self.oracles.durability, &self.oracles.model);

@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 
 use plurix_protocol::team::{Boundary, Job, Keeper, KeeperCommand, KeeperSettings, Succession};
-use plurix_protocol::{ConnectionId, Span};
+use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_wire::message::peer::Pages;
 use plurix_wire::message::recovery_line::{Cut, LineAnswer, LineRefusal, Marks};
 use plurix_wire::message::{PageRun, ToLeader, ToStation};
@@ -39,9 +39,11 @@ pub(super) struct Keeping {
     keeper: Keeper,
     /// What the keeper has not seen yet.
     jobs: VecDeque<Job>,
-    connection: Option<ConnectionId>,
+    pub(super) connection: Option<ConnectionId>,
     /// The last cut, and the interval behind it.
     cut: Option<(Cut, usize)>,
+    /// When the last checkpoint began.
+    started: Time,
     /// Workers wait behind the barrier of this interval for the line under way.
     pub(super) held_up: Option<usize>,
 }
@@ -64,8 +66,14 @@ impl Keeping {
             jobs: VecDeque::new(),
             connection: None,
             cut: None,
+            started: Time(0),
             held_up: None,
         }
+    }
+
+    /// When the checkpoint in progress began, if there is one.
+    pub(super) fn running_since(&self) -> Option<Time> {
+        self.succession.is_running().then_some(self.started)
     }
 }
 
@@ -94,7 +102,8 @@ impl World {
 
     /// A barrier that is a cut has opened.
     pub(super) fn begin_line(&mut self, station: usize, cut: Cut, marks: Option<Marks>) {
-        let here = self.keeping(station);
+        let here = &mut self.team.life.stations[station].keeping;
+        here.started = self.now;
         here.jobs.push_back(here.succession.begin(cut, marks));
         let phase = here.succession.phase() as usize;
         here.cut = Some((cut, phase));
@@ -122,7 +131,7 @@ impl World {
 
     /// The keeper of a station looks what there is to be done.
     pub(crate) fn keep(&mut self, team: u64, station: usize) -> Result<(), Violation> {
-        if team != self.team.life.number {
+        if team != self.team.life.number || self.has_left_team(station) {
             return Ok(());
         }
         self.team.stirred = self.now;
@@ -134,11 +143,13 @@ impl World {
             return Ok(());
         }
         if self.keeping(station).connection.is_none() {
-            if self.server.process.is_none() {
-                self.keep_after(station, PAUSE);
+            let partition = self.network.walled_until(self.now, station);
+            if self.server.process.is_none() || partition.is_some() {
+                self.keep_after(station, partition.map_or(PAUSE, |it| it.since(self.now)));
                 return Ok(());
             }
             let connection = self.network.connect(Parties::Lines(station));
+            self.monitor_connection(station, true);
             let here = self.keeping(station);
             here.connection = Some(connection);
             here.keeper.connected();
@@ -163,6 +174,9 @@ impl World {
                 KeeperCommand::AskCheckpoint => self.keeper_says(station, &ToLeader::Checkpoint),
                 KeeperCommand::Loaded(pages) => self.loaded(station, &pages)?,
                 KeeperCommand::Ended { cut, number, .. } => self.end_line(station, cut, number)?,
+                KeeperCommand::Lost(why) if self.has_silent_faults() => {
+                    return self.leave_team(station, &format!("the page server refuses: {why}"));
+                }
                 KeeperCommand::Lost(why) => {
                     let what = format!("station {station} is told that its line is lost: {why}");
                     return Err(Violation::new(ORACLE, what));
@@ -226,6 +240,11 @@ impl World {
         if self.begins_by(connection, &answer)? {
             return Ok(());
         }
+        if self.has_silent_faults() && self.keeping(station).connection != Some(connection) {
+            // The answer to a zombie.
+            return Ok(());
+        }
+        self.heard_page_server(station);
         if let ToStation::RecoveryLine(LineAnswer::Refused(why)) = &answer {
             demand!(
                 *why != LineRefusal::NotAMember,
@@ -278,6 +297,10 @@ impl World {
         if let Some((_, interval)) = here.cut.filter(|it| it.0 == cut && number.is_some()) {
             peer.forget_before(phase_of(&self.plan.team, interval));
         }
+        if station == 0 && self.plan.team.silent.is_some() && self.chaos {
+            let liveness = &mut self.team.liveness;
+            liveness.checkpoint_ended(here.started, number.is_some())?;
+        }
         here.succession.end(cut, number);
         if here.succession.is_running() {
             return Ok(());
@@ -295,6 +318,7 @@ impl World {
         if let Some(here) = here.filter(|here| here.connection == Some(connection)) {
             here.connection = None;
             here.keeper.disconnected();
+            self.monitor_connection(station, false);
             self.keep_soon(station);
         }
     }

@@ -61,7 +61,7 @@ impl World {
             return Ok(());
         }
         let mut span = self.team.pace.micros(AGAIN_US);
-        if self.are_members() {
+        if self.are_members() && (!self.has_silent_faults() || self.sessions_know_each_other()) {
             if let Some(before) = self.team.lines.asked.take() {
                 self.close(before, Side::Client, false);
             }
@@ -94,15 +94,25 @@ impl World {
 
     /// What a station says of lines.
     pub(super) fn of_lines(&self, station: usize, request: LineRequest) -> ToLeader {
+        let life = &self.team.life;
+        let watch = life.stations.get(station).and_then(|it| it.watch.as_ref());
+        let in_team = watch.filter(|_| !life.has_ended).map(|watch| watch.life);
+        ToLeader::RecoveryLine(
+            in_team.unwrap_or_else(|| self.session_life(station)),
+            request,
+        )
+    }
+
+    /// The incarnation and generation of a station's current session.
+    pub(super) fn session_life(&self, station: usize) -> Life {
         let session = self.members[station].process.as_ref();
         let session = session.map(|process| &process.station);
         let incarnation = session.and_then(|it| it.incarnation());
         let generation = session.and_then(|it| it.generation());
-        let life = Life::new(
+        Life::new(
             incarnation.unwrap_or_default(),
             generation.unwrap_or_default(),
-        );
-        ToLeader::RecoveryLine(life, request)
+        )
     }
 
     /// Whether it was asked on this connection what the team begins from. It has been answered then, and the
@@ -117,6 +127,10 @@ impl World {
         }
         self.team.lines.asked = None;
         self.close(connection, Side::Client, false);
+        if self.has_silent_faults() && !(self.are_members() && self.sessions_know_each_other()) {
+            // A station was removed in the meantime, so the team forms again.
+            return Ok(true);
+        }
         let ToStation::RecoveryLine(LineAnswer::Newest { formation, line }) = answer else {
             let what = format!("asked for the newest line, the page server says {answer:?}");
             return Err(Violation::new(ORACLE, what));

@@ -14,11 +14,13 @@
 //! ```
 //!
 //! The protocol sends nothing twice, and has no state that outlives a team but its logs: so a fault is the end of
-//! the team, or only time. What a team computed in the end must not depend on either.
+//! the team, or only time. What a team computed in the end must not depend on either. In the seeds with
+//! silent faults, the stations must find out by themselves that the team has ended: see `liveness`.
 
 mod forgery;
 mod keeper;
 mod lines;
+mod liveness;
 mod logs;
 mod memory;
 mod oracle;
@@ -48,9 +50,11 @@ use crate::trace::Kind;
 use crate::world::World;
 use keeper::Keeping;
 use lines::Lines;
+use liveness::Watch;
 use logs::Logs;
 use memory::Memory;
 use oracle::lines::Start;
+use oracle::liveness::Liveness;
 use oracle::planted::PlantedRaces;
 use oracle::progress::{self, ORACLE};
 use oracle::{Oracles, refusals, results};
@@ -71,6 +75,7 @@ pub(crate) struct Team {
     logs: Logs,
     snoop: Snoop,
     pace: Random,
+    pub(crate) liveness: Liveness,
     /// When it did anything last.
     stirred: Time,
 }
@@ -91,6 +96,8 @@ struct Life {
     has_ended: bool,
     /// Its stations keep logs.
     is_logged: bool,
+    /// Two of its stations have been partitioned from each other.
+    was_partitioned: bool,
 }
 
 /// A station's part of a team, and what its program has of its memory.
@@ -102,6 +109,11 @@ struct Station {
     demands_due: Option<Time>,
     /// It has been told that the team has ended.
     is_told: bool,
+    /// Its failure detection, in the seeds with silent faults.
+    watch: Option<Watch>,
+    /// It takes no further part in this team, although the others may not know that yet.
+    has_left: bool,
+    has_died: bool,
 }
 
 impl Team {
@@ -118,8 +130,14 @@ impl Team {
             logs: Logs::new(seed),
             snoop: Snoop::new(seed),
             pace: Random::new(seed, Purpose::Team(3)),
+            liveness: Liveness::new(plan.leader.silence_max),
             stirred: Time(0),
         }
+    }
+
+    /// Records that two stations are partitioned from each other.
+    pub(crate) fn note_partition(&mut self) {
+        self.life.was_partitioned = true;
     }
 
     /// The process of a station is gone.
@@ -152,6 +170,9 @@ impl Life {
                 keeping: Keeping::new(rank, plan, &start),
                 demands_due: None,
                 is_told: false,
+                watch: None,
+                has_left: false,
+                has_died: false,
             }
         };
         let workers = plan.worker_at.iter();
@@ -167,6 +188,7 @@ impl Life {
             given_up: None,
             has_ended: false,
             is_logged: false,
+            was_partitioned: false,
             start,
         }
     }
@@ -204,8 +226,13 @@ impl World {
         let life = &self.team.life;
         let mut workers = life.workers.iter();
         let are_done = !life.has_ended && workers.all(|worker| worker.state == State::Done);
-        if are_done && !self.network.is_team_busy() {
+        // Heartbeats never stop, and as in the library, a failure after the last barrier is harmless.
+        if are_done && (self.has_silent_faults() || !self.network.is_team_busy()) {
             return self.judge_team().map(|()| true);
+        }
+        if self.has_silent_faults() {
+            self.team.liveness.job_runs(self.now, || life.waiting())?;
+            return Ok(false);
         }
         let rested = self.now.since(self.team.stirred);
         progress::goes_on(self.tally.events, rested, || life.waiting())?;
@@ -215,7 +242,7 @@ impl World {
     /// All have left.
     fn judge_team(&mut self) -> Result<(), Violation> {
         let life = &mut self.team.life;
-        for station in &life.stations {
+        for station in life.stations.iter().filter(|it| it.watch.is_none()) {
             let others = (0..life.stations.len() as u16).map(Rank);
             let mut others = others.filter(|rank| *rank != station.peer.rank());
             let stays = others.find(|rank| !station.peer.has_left(*rank));
@@ -256,6 +283,8 @@ impl World {
                 connections.insert([one, other], connection);
             }
         }
+        self.team.life.was_partitioned = self.network.has_partition(self.now);
+        self.start_detectors();
         // Workers whose steps are left out do not do the same again.
         if self.plan.team.has_logs && self.chaos && !self.resume_logs(before) {
             return self.end_team();
@@ -297,6 +326,7 @@ impl World {
                 self.hear_of_end(station);
             }
             Fault::ForgeMessage => self.forge(station)?,
+            _ if self.has_silent_faults() => self.cut_team_link(),
             _ => self.end_team(),
         }
         Ok(())

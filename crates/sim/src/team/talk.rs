@@ -52,7 +52,7 @@ impl World {
 
     /// What a station had put off is due.
     pub(crate) fn meet_demands(&mut self, team: u64, station: usize) -> Result<(), Violation> {
-        if team != self.team.life.number || self.is_team_away() {
+        if team != self.team.life.number || self.is_team_away() || self.has_left_team(station) {
             return Ok(());
         }
         self.tally.mark(Mark::DemandPutOff);
@@ -168,6 +168,10 @@ impl World {
             frame::decode(bytes),
             format_args!("station {to} cannot read {from}"),
         )?;
+        self.heard_peer(from, to);
+        if self.has_left_team(to) {
+            return Ok(());
+        }
         let messages = self.unpack([from, to], message)?;
         let mut messages = messages.into_iter();
         messages.try_for_each(|message| self.peer_takes(from, to, message))
@@ -244,7 +248,13 @@ impl World {
                 it.state = State::Done;
             } else {
                 it.go_on(is_logged);
-                self.wake_worker(worker);
+                match self.plan.team.silent.as_ref().map(|it| it.phase) {
+                    Some(phase @ Span(1..)) => {
+                        let span = self.team.pace.around(phase);
+                        self.schedule_step(worker, span);
+                    }
+                    _ => self.wake_worker(worker),
+                }
             }
         }
         if is_last {

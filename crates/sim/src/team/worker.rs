@@ -129,7 +129,7 @@ impl World {
         }
         self.team.stirred = self.now;
         let worker = &self.team.life.workers[index];
-        if worker.state != State::Runs {
+        if worker.state != State::Runs || self.has_left_team(worker.station) {
             return Ok(());
         }
         let is_logged = self.team.life.is_logged;

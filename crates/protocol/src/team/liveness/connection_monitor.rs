@@ -4,6 +4,7 @@
 //! Instead the client pings the leader, and any progress in either direction counts as liveness.
 
 use plurix_wire::Term;
+use plurix_wire::canary::{self, Canary};
 
 use super::ClusterView;
 use crate::{Span, Time};
@@ -61,7 +62,8 @@ impl ConnectionMonitor {
             self.progressed = now;
         }
         let is_silent = now.since(self.progressed).0 > timeout.saturating_mul(TIMEOUTS_UNTIL_CLOSE);
-        if cluster.term > self.term || is_silent {
+        if (cluster.term > self.term || is_silent) && !canary::strikes(Canary::NoCheckpointTimeout)
+        {
             return Some(ConnectionAction::Reconnect);
         }
         if now.since(self.pinged).0 < timeout / PINGS_PER_TIMEOUT {

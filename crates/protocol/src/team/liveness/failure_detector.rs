@@ -26,6 +26,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use plurix_wire::canary::{self, Canary};
 use plurix_wire::{Incarnation, Rank};
 
 use super::ClusterView;
@@ -165,7 +166,9 @@ impl FailureDetector {
             return Some(Verdict::Fenced);
         }
         let has_failed = |link: &&Link| !cluster.members.contains(&link.peer.incarnation);
-        if let Some(link) = self.links.iter().find(has_failed) {
+        if let Some(link) = self.links.iter().find(has_failed)
+            && !canary::strikes(Canary::IgnoreMembership)
+        {
             return Some(Verdict::PeerFailed(link.rank));
         }
         let timeout = self.failure_timeout;
@@ -188,6 +191,7 @@ impl FailureDetector {
             }
         }
         self.check_links(now)
+            .filter(|_| !canary::strikes(Canary::IgnoreLinkSilence))
     }
 
     fn check_links(&self, now: Time) -> Option<Verdict> {

@@ -6,6 +6,7 @@ pub(super) mod copies;
 pub(super) mod counters;
 pub(super) mod history;
 pub(super) mod lines;
+pub(super) mod liveness;
 pub(super) mod locks;
 pub(super) mod planted;
 pub(super) mod progress;

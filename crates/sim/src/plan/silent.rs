@@ -1,0 +1,93 @@
+//! The team seeds with silent faults: hosts and links that fail without closing a connection.
+//!
+//! These seeds have a realistic failure timeout, and their stations learn of failures only through
+//! the protocol. Everything here is drawn from its own random stream, after the rest of the plan.
+
+use plurix_protocol::Span;
+
+use super::Plan;
+use crate::library;
+use crate::nemesis::Fault;
+use crate::random::{Purpose, Random};
+
+/// One seed in this many has silent faults, unless its stations share a host.
+const SILENT_EVERY: u64 = 3;
+/// Slowest link, in nanoseconds per byte. The simulator delivers whole frames only, so the longest
+/// frame must take much less than the failure timeout.
+const SLOW_NS_MAX: u64 = 200;
+
+/// The silent faults of one seed.
+#[derive(Debug, Clone)]
+pub(crate) struct SilentPlan {
+    pub(crate) failure_timeout: Span,
+    /// Mean time that workers compute after each barrier. If it is not zero, the job lasts several
+    /// failure timeouts, so that it goes on while a fault is being detected.
+    pub(crate) phase: Span,
+    /// The remaining faults, last one first. Each comes this long after the previous one, or after
+    /// the team has formed again.
+    pub(crate) faults: Vec<(Span, Fault)>,
+}
+
+impl Plan {
+    /// Adds silent crashes to a cluster whose stations claim and run tasks. Such clusters meet
+    /// pauses, half-open connections and one-way partitions in their ordinary fault mix.
+    pub(super) fn add_silent_crashes(&mut self, seed: u64) {
+        let runs_tasks = self.library == Some(library::Kind::Activities);
+        if runs_tasks && seed.is_multiple_of(SILENT_EVERY) {
+            self.strike(Fault::CrashHost, Span(2 * self.leader.silence_max.0));
+        }
+    }
+
+    /// Decides whether the team meets silent faults, and which.
+    pub(super) fn draw_silent_faults(&mut self, seed: u64) {
+        if self.team.is_common || !seed.is_multiple_of(SILENT_EVERY) {
+            return;
+        }
+        let random = &mut Random::new(seed, Purpose::Team(14));
+        let timeout = Span::from_millis(random.within(200..400));
+        let heartbeat = Span(timeout.0 / 8);
+        (self.leader.silence_max, self.leader.resume_max) = (timeout, timeout);
+        (self.leader.heartbeat, self.station.heartbeat) = (heartbeat, heartbeat);
+        self.station.silence_max = timeout;
+        self.weather.slow_ns = self.weather.slow_ns.min(SLOW_NS_MAX);
+
+        // Swarm testing: some seeds have a single kind of fault.
+        let all = [Fault::SILENT, &[Fault::PartOneWay, Fault::PartBothWays]].concat();
+        let is_single = random.chance(40);
+        let kinds = if is_single {
+            vec![random.pick(&all)]
+        } else {
+            all
+        };
+        let phase = Span(timeout.0 / 4 * random.pick(&[0, 0, 1, 4]));
+        let delay_us_max = 20_000 + 2 * phase.0 / 1_000;
+        let count = random.pick(&[1, 2, 4, 8]);
+        let fault = |_| {
+            let least = random.pick(&[5, delay_us_max / 8]);
+            let delay = Span::from_micros(random.log_within(least..delay_us_max));
+            (delay, random.pick(&kinds))
+        };
+        let faults = (0..count).map(fault).collect();
+
+        // The other faults end a team by fiat, or stall it for a time that the oracles do not know.
+        let stays = |fault: Fault| {
+            use Fault::{BreakLine, CrashStation, KillLeader, PartTeam, PowerCut};
+            !is_single
+                && matches!(
+                    fault,
+                    BreakLine | CrashStation | KillLeader | PartTeam | PowerCut
+                )
+        };
+        self.team.strokes.retain(|(_, fault)| stays(*fault));
+        for (_, fault) in &mut self.team.lines.triggers {
+            if !stays(*fault) || random.chance(50) {
+                *fault = random.pick(&kinds);
+            }
+        }
+        self.team.silent = Some(SilentPlan {
+            failure_timeout: timeout,
+            phase,
+            faults,
+        });
+    }
+}

@@ -1,0 +1,366 @@
+//! Drives the protocol's failure detection in the seeds with silent faults.
+//!
+//! In the other seeds, the world ends a team at the moment of a failure. Here each station leaves
+//! by itself, as the library does, and only for what it can observe: a verdict of its
+//! `FailureDetector`, a closed link, or a refusal by the page server. The next team forms when
+//! every station has left or died.
+//!
+//! ```text
+//!   tick ──► session's ClusterView ─┬─► FailureDetector ──► heartbeat, probe, or leave the team
+//!                                   └─► ConnectionMonitor ──► ping, or reconnect
+//! ```
+
+use plurix_protocol::team::liveness::{
+    ClusterView, ConnectionAction, ConnectionMonitor, FailureDetector, Participant, PeerAction,
+    Verdict,
+};
+use plurix_protocol::{ConnectionId, Span, Time};
+use plurix_wire::message::peer::ToPeer;
+use plurix_wire::message::recovery_line::{LineAnswer, LineRequest};
+use plurix_wire::message::{Life, ToLeader};
+use plurix_wire::{Generation, Rank};
+
+use super::lines::TEAM;
+use crate::network::{Parties, Side};
+use crate::oracle::Violation;
+use crate::queue::{Due, Event};
+use crate::tally::Mark;
+use crate::trace::Lane;
+use crate::world::World;
+
+const TICKS_PER_TIMEOUT: u64 = 8;
+
+/// One station's failure detection, for one formation of the team.
+#[derive(Debug)]
+pub(super) struct Watch {
+    /// The incarnation with which the station entered the team. Its session may have a newer one.
+    pub(super) life: Life,
+    detector: FailureDetector,
+    monitor: Option<ConnectionMonitor>,
+    /// When the first station of this team was found removed. Only the oracle uses this.
+    removal: Option<Time>,
+}
+
+impl World {
+    /// Whether stations must detect failures by themselves.
+    pub(crate) fn has_silent_faults(&self) -> bool {
+        self.plan.team.silent.is_some()
+    }
+
+    fn watch(&mut self, station: usize) -> Option<&mut Watch> {
+        self.team.life.stations[station].watch.as_mut()
+    }
+
+    /// Whether a station has left the current team, or died.
+    pub(super) fn has_left_team(&self, station: usize) -> bool {
+        self.team.life.stations[station].has_left
+    }
+
+    fn clock_of(&self, station: usize) -> Time {
+        self.members[station].clock.at(self.now)
+    }
+
+    fn cluster_view(&self, station: usize) -> ClusterView {
+        let process = self.members[station].process.as_ref();
+        let view = process.map(|it| it.station.cluster_view(self.clock_of(station)));
+        view.unwrap_or_default()
+    }
+
+    /// Whether the session of every station knows all others, as after the transaction in which
+    /// the library reads the team's record.
+    pub(super) fn sessions_know_each_other(&self) -> bool {
+        let views: Vec<_> = (0..self.members.len())
+            .map(|it| self.cluster_view(it))
+            .collect();
+        views.iter().all(|peer| {
+            let knows = |view: &ClusterView| {
+                peer.incarnation
+                    .is_some_and(|it| view.members.contains(&it))
+            };
+            views.iter().all(knows)
+        })
+    }
+
+    /// Starts the failure detectors of a new team, each station on a host of its own.
+    pub(super) fn start_detectors(&mut self) {
+        let Some(plan) = &self.plan.team.silent else {
+            return;
+        };
+        let timeout = plan.failure_timeout;
+        let lives: Vec<Life> = (0..self.members.len())
+            .map(|it| self.session_life(it))
+            .collect();
+        let participant = |(host, life): (u16, &Life)| Participant {
+            incarnation: life.incarnation,
+            host,
+        };
+        let participants: Vec<_> = (0..).zip(&lives).map(participant).collect();
+        for (station, life) in lives.into_iter().enumerate() {
+            let (now, rank) = (self.clock_of(station), Rank(station as u16));
+            self.team.life.stations[station].watch = Some(Watch {
+                life,
+                detector: FailureDetector::new(now, timeout, rank, &participants),
+                monitor: None,
+                removal: None,
+            });
+            self.schedule_watch(station);
+        }
+        self.schedule_silent_fault();
+    }
+
+    fn schedule_watch(&mut self, station: usize) {
+        let period = Span(self.plan.leader.silence_max.0 / TICKS_PER_TIMEOUT);
+        let due = Due::Watch(self.team.life.number);
+        self.schedule_due(self.now + period, Lane::Station(station), due);
+    }
+
+    fn schedule_silent_fault(&mut self) {
+        let next = self
+            .plan
+            .team
+            .silent
+            .as_ref()
+            .and_then(|it| it.faults.last());
+        if let Some((delay, _)) = next {
+            let event = Event::SilentFault(self.team.life.number);
+            self.queue.push(self.now + *delay, event);
+        }
+    }
+
+    /// Injects the next planned fault, unless the team it was scheduled for has ended.
+    pub(crate) fn next_silent_fault(&mut self, team: u64) -> Result<(), Violation> {
+        let plan = self.plan.team.silent.as_mut();
+        let plan = plan.filter(|_| team == self.team.life.number);
+        let Some((_, fault)) = plan.and_then(|it| it.faults.pop()) else {
+            return Ok(());
+        };
+        self.schedule_silent_fault();
+        self.fault(fault)
+    }
+
+    /// A station's periodic tick.
+    pub(crate) fn tick_detectors(&mut self, team: u64, station: usize) -> Result<(), Violation> {
+        if team != self.team.life.number || self.has_left_team(station) {
+            return Ok(());
+        }
+        self.check_liveness(station)?;
+        let (now, view) = (self.clock_of(station), self.cluster_view(station));
+        let Some(watch) = self.watch(station) else {
+            return Ok(());
+        };
+        let action = watch.monitor.as_mut().and_then(|it| it.tick(now, &view));
+        if let Some(verdict) = watch.detector.tick(now, &view) {
+            return self.act_on_verdict(station, verdict);
+        }
+        while let Some(action) = self.watch(station).and_then(|it| it.detector.poll()) {
+            match action {
+                PeerAction::Heartbeat(to) => {
+                    self.send_to_peer([station, to.0.into()], &ToPeer::Heartbeat);
+                }
+                PeerAction::Probe(to) => self.probe(station, to),
+            }
+        }
+        match (action, self.team.life.stations[station].keeping.connection) {
+            (Some(ConnectionAction::Ping), Some(connection)) => {
+                let ping = self.of_lines(station, LineRequest::Ping);
+                self.send(connection, Side::Server, &ping);
+            }
+            (Some(ConnectionAction::Reconnect), Some(connection)) => {
+                self.tally.mark(Mark::CheckpointConnectionReplaced);
+                self.close(connection, Side::Client, true);
+                self.keeper_closed(connection, station);
+            }
+            _ => {}
+        }
+        self.schedule_watch(station);
+        Ok(())
+    }
+
+    /// The peer's kernel answers a probe even if the process is paused.
+    fn probe(&mut self, station: usize, rank: Rank) {
+        let peer = usize::from(rank.0);
+        let is_partitioned = self.network.partitioned_until([station, peer]) > Some(self.now);
+        let is_reachable = !is_partitioned && !self.team.life.stations[peer].has_died;
+        if let Some(watch) = self.watch(station) {
+            watch.detector.probed(rank, is_reachable);
+        }
+    }
+
+    fn act_on_verdict(&mut self, station: usize, verdict: Verdict) -> Result<(), Violation> {
+        self.tally.mark(match verdict {
+            Verdict::PeerFailed(_) => Mark::PeerDeclaredFailed,
+            Verdict::Fenced => Mark::StationFenced,
+            Verdict::LinkStalled(_) => Mark::LinkStalled,
+            Verdict::Excluded(_) => Mark::StationExcluded,
+        });
+        self.leave_team(station, &format!("{verdict:?}"))?;
+        if let Verdict::Excluded(rank) = verdict {
+            let has_crashed = self.team.life.stations[usize::from(rank.0)].has_died;
+            let was_partitioned = !has_crashed || self.team.life.was_partitioned;
+            self.team
+                .liveness
+                .station_is_excluded(station, was_partitioned)?;
+            self.team.liveness.failure(self.now);
+            self.network.move_host(station);
+            self.leave_member(station)?;
+        }
+        Ok(())
+    }
+
+    /// A station gives the team up because of something that it has observed.
+    pub(crate) fn leave_team(&mut self, station: usize, why: &str) -> Result<(), Violation> {
+        if self.team.life.has_ended || self.has_left_team(station) {
+            return Ok(());
+        }
+        let lane = Lane::Station(station);
+        self.remark(lane, format_args!("leaves the team: {why}"));
+        // A session may outlive a power cut of the page server. Its team learns of the new
+        // generation only with its next checkpoint request, however late that is.
+        let generation = self.watch(station).map(|watch| watch.life.generation);
+        let is_outdated = generation != self.status().map(|it| Generation(it.generation));
+        if is_outdated || self.network.has_permanent_partition() {
+            self.team.liveness.failure(self.now);
+        }
+        if self.chaos {
+            self.team.liveness.station_leaves(self.now, station, why)?;
+        }
+        self.disconnect_from_team(station);
+        Ok(())
+    }
+
+    /// A station's process has ended. Without silent faults, the whole team knows immediately.
+    pub(crate) fn station_died(&mut self, station: usize) {
+        if !self.has_silent_faults() {
+            return self.end_team();
+        }
+        if !self.team.life.has_ended {
+            self.team.life.stations[station].has_died = true;
+            self.disconnect_from_team(station);
+        }
+    }
+
+    fn disconnect_from_team(&mut self, station: usize) {
+        let life = &mut self.team.life;
+        if std::mem::replace(&mut life.stations[station].has_left, true) {
+            return;
+        }
+        let links = life.connections.iter().filter_map(|(pair, connection)| {
+            let side = [Side::Server, Side::Client][pair.iter().position(|it| *it == station)?];
+            Some((*connection, side))
+        });
+        let mut open: Vec<_> = links.collect();
+        let checkpoints = life.stations[station].keeping.connection.take();
+        open.extend(checkpoints.map(|connection| (connection, Side::Client)));
+        for (connection, side) in open {
+            self.close(connection, side, false);
+        }
+        if self.team.life.stations.iter().all(|it| it.has_left) {
+            self.end_team();
+        }
+    }
+
+    /// Breaks one link of the team. Both ends see it closed.
+    pub(super) fn cut_team_link(&mut self) {
+        let links: Vec<_> = self.team.life.connections.values().copied().collect();
+        if !links.is_empty() {
+            let link = self.chance.pick(&links);
+            self.cut(link);
+        }
+    }
+
+    /// Bytes from a peer have arrived.
+    pub(super) fn heard_peer(&mut self, from: usize, to: usize) {
+        let now = self.clock_of(to);
+        if let Some(watch) = self.watch(to) {
+            watch.detector.heard(now, Rank(from as u16));
+        }
+    }
+
+    /// The checkpoint client has opened or lost its connection.
+    pub(super) fn monitor_connection(&mut self, station: usize, is_open: bool) {
+        if !self.has_silent_faults() {
+            return;
+        }
+        let (now, term) = (self.clock_of(station), self.cluster_view(station).term);
+        let timeout = self.plan.leader.silence_max;
+        if let Some(watch) = self.watch(station) {
+            watch.monitor = is_open.then(|| ConnectionMonitor::new(now, timeout, term));
+        }
+    }
+
+    /// Bytes have arrived on the checkpoint client's connection.
+    pub(super) fn heard_page_server(&mut self, station: usize) {
+        let now = self.clock_of(station);
+        if let Some(monitor) = self.watch(station).and_then(|it| it.monitor.as_mut()) {
+            monitor.progressed(now);
+        }
+    }
+
+    /// Whether the leader counts this incarnation as a member; `None` while there is no leader.
+    fn is_member(&self, life: Life) -> Option<bool> {
+        let status = self.status()?;
+        let mut stations = status.stations.iter();
+        Some(stations.any(|it| it.incarnation == life.incarnation.0))
+    }
+
+    /// If the cluster has removed a station that is paused or isolated, a spare host takes over.
+    /// The old host returns at `until` and, unaware of that, asks to form the team again.
+    pub(crate) fn replace_station(&mut self, station: usize, until: Time) {
+        let life = self.session_life(station);
+        if self.chaos && self.is_member(life) == Some(false) {
+            self.crash_host(station);
+            self.team.liveness.failure(self.now);
+            self.queue.push(until, Event::Zombie(station, life));
+        }
+    }
+
+    /// A removed station returns. If the page server obeyed it, it would refuse all further
+    /// checkpoints of the real team.
+    pub(crate) fn zombie_returns(&mut self, station: usize, life: Life) {
+        if self.is_member(life) == Some(false) {
+            let connection = self.network.connect(Parties::Lines(station));
+            let request = ToLeader::RecoveryLine(life, LineRequest::Ask(TEAM));
+            self.send(connection, Side::Server, &request);
+        }
+    }
+
+    /// Shows a message that reaches the page server to the fencing oracle.
+    pub(crate) fn note_requester(&mut self, connection: ConnectionId, message: &ToLeader) {
+        if let (ToLeader::RecoveryLine(life, _), true) = (message, self.has_silent_faults()) {
+            let mut liveness = std::mem::take(&mut self.team.liveness);
+            liveness.request_arrives(connection, || self.is_member(*life) != Some(false));
+            self.team.liveness = liveness;
+        }
+    }
+
+    /// Shows an answer of the page server to the fencing oracle.
+    pub(crate) fn check_answer(
+        &mut self,
+        connection: ConnectionId,
+        answer: &LineAnswer,
+    ) -> Result<(), Violation> {
+        if self.team.liveness.answered(connection, answer)? {
+            self.tally.mark(Mark::RemovedStationRefused);
+        }
+        Ok(())
+    }
+
+    /// Checks the time bounds for a station that is still in its team.
+    fn check_liveness(&mut self, station: usize) -> Result<(), Violation> {
+        if !self.chaos {
+            // A mask has ended the faults early, and some events are still delayed.
+            return Ok(());
+        }
+        let stations = &self.team.life.stations;
+        let mut lives = stations.iter().filter_map(|it| it.watch.as_ref());
+        let has_lost_one = lives.any(|watch| self.is_member(watch.life) == Some(false));
+        let (now, checkpoint) = (self.now, stations[station].keeping.running_since());
+        let removal = self.watch(station).filter(|_| has_lost_one);
+        if let Some(removal) = removal.map(|watch| *watch.removal.get_or_insert(now)) {
+            self.team.liveness.station_waits(now, station, removal)?;
+        }
+        checkpoint.map_or(Ok(()), |start| {
+            self.team.liveness.checkpoint_runs(now, start)
+        })
+    }
+}

@@ -1,0 +1,183 @@
+//! Oracles for teams under silent faults. Bounds are in failure timeouts (T), and count from the
+//! end of the last fault.
+//!
+//! | oracle | property |
+//! |---|---|
+//! | `job finishes` | the job ends with the right result |
+//! | `checkpoints resume` | every checkpoint ends, and new ones succeed |
+//! | `detection` | stations stop waiting soon after the cluster has removed one of them |
+//! | `accuracy` | no recovery without a failure, and no exclusion without a partition |
+//! | `fencing` | the page server serves no station that the cluster has removed |
+//!
+//! Source: completeness and accuracy of failure detectors, in Chandra and Toueg, "Unreliable
+//! failure detectors for reliable distributed systems", JACM 43(2), 1996.
+
+use std::collections::BTreeMap;
+
+use plurix_protocol::{ConnectionId, Span, Time};
+use plurix_wire::message::recovery_line::LineAnswer;
+
+use crate::oracle::Violation;
+
+/// Failure timeouts until every fault has been detected: a stalled link takes the longest, 8 T.
+const SETTLE_TIMEOUTS: u64 = 12;
+/// Failure timeouts until every station knows of a removal. A station may first have to notice
+/// that its own session is half-open.
+const DETECTION_TIMEOUTS: u64 = 3;
+/// Failure timeouts until the job has finished, including 18 phases of up to 2 T each.
+const FINISH_TIMEOUTS: u64 = 200;
+
+/// What the oracles know of the faults, which the stations do not.
+#[derive(Debug, Default)]
+pub(crate) struct Liveness {
+    timeout: Span,
+    /// When the last fault ends.
+    faults_end: Time,
+    /// When the last fault ends that may trigger recovery.
+    failures_end: Option<Time>,
+    /// Consecutive checkpoints that failed although there was no fault.
+    failed_checkpoints: u32,
+    /// Whether the first checkpoint request on each connection came from a removed station.
+    is_fenced: BTreeMap<ConnectionId, bool>,
+}
+
+fn require(holds: bool, oracle: &'static str, what: impl Fn() -> String) -> Result<(), Violation> {
+    holds
+        .then_some(())
+        .ok_or_else(|| Violation::new(oracle, what()))
+}
+
+impl Liveness {
+    pub(crate) fn new(timeout: Span) -> Self {
+        Self {
+            timeout,
+            ..Self::default()
+        }
+    }
+
+    /// Records a fault that lasts until `end` and must not trigger recovery.
+    pub(crate) fn delay(&mut self, now: Time, end: Time) {
+        // The detection of an earlier failure may be delayed, too.
+        if !self.is_settled(now) {
+            self.failure(end);
+        }
+        self.faults_end = self.faults_end.max(end);
+    }
+
+    /// Records a fault that lasts until `end` and may trigger recovery.
+    pub(crate) fn failure(&mut self, end: Time) {
+        self.faults_end = self.faults_end.max(end);
+        self.failures_end = self.failures_end.max(Some(end));
+    }
+
+    fn is_settled(&self, now: Time) -> bool {
+        let settle = Span(self.timeout.0 * SETTLE_TIMEOUTS);
+        self.failures_end.is_none_or(|end| now > end + settle)
+    }
+
+    /// Whether at most `timeouts` have passed since both `start` and the end of the faults.
+    fn is_within(&self, now: Time, start: Time, timeouts: u64) -> bool {
+        now.since(start.max(self.faults_end)).0 <= self.timeout.0 * timeouts
+    }
+
+    /// Checks a job that has not finished yet.
+    pub(crate) fn job_runs(&self, now: Time, state: impl Fn() -> String) -> Result<(), Violation> {
+        let is_in_time = self.is_within(now, Time(0), FINISH_TIMEOUTS);
+        require(is_in_time, "job finishes", || {
+            format!(
+                "not finished {FINISH_TIMEOUTS} failure timeouts after the faults: {}",
+                state()
+            )
+        })
+    }
+
+    /// Checks a checkpoint that began at `start` and has not ended yet.
+    pub(crate) fn checkpoint_runs(&self, now: Time, start: Time) -> Result<(), Violation> {
+        let is_in_time = self.is_within(now, start, SETTLE_TIMEOUTS);
+        require(is_in_time, "checkpoints resume", || {
+            format!("a checkpoint still runs {SETTLE_TIMEOUTS} failure timeouts after the faults")
+        })
+    }
+
+    /// Checks the outcome of a checkpoint that began at `start`. The first one after a fault may
+    /// fail, because that is how a station learns that an acknowledgement was lost.
+    pub(crate) fn checkpoint_ended(
+        &mut self,
+        start: Time,
+        is_taken: bool,
+    ) -> Result<(), Violation> {
+        let is_unexplained = !is_taken && start > self.faults_end && self.is_settled(start);
+        self.failed_checkpoints = if is_unexplained {
+            self.failed_checkpoints + 1
+        } else {
+            0
+        };
+        require(self.failed_checkpoints < 2, "checkpoints resume", || {
+            "two checkpoints in a row failed long after the faults".to_owned()
+        })
+    }
+
+    /// Checks a station that still waits for its team, which lost a member at `removed`.
+    pub(crate) fn station_waits(
+        &self,
+        now: Time,
+        station: usize,
+        removed: Time,
+    ) -> Result<(), Violation> {
+        let is_in_time = self.is_within(now, removed, DETECTION_TIMEOUTS);
+        require(is_in_time, "detection", || {
+            let ms = now.since(removed).as_millis();
+            format!("station {station} still waits {ms} ms after a station of its team was removed")
+        })
+    }
+
+    /// Checks a station that leaves its team.
+    pub(crate) fn station_leaves(
+        &self,
+        now: Time,
+        station: usize,
+        why: &str,
+    ) -> Result<(), Violation> {
+        require(!self.is_settled(now), "accuracy", || {
+            format!("station {station} leaves its team although nothing has failed: {why}")
+        })
+    }
+
+    /// Checks a station that excludes itself. A crash must not cost a second host.
+    pub(crate) fn station_is_excluded(
+        &self,
+        station: usize,
+        was_partitioned: bool,
+    ) -> Result<(), Violation> {
+        require(was_partitioned, "accuracy", || {
+            format!("station {station} leaves the cluster because its peer has crashed")
+        })
+    }
+
+    /// Records that a checkpoint request reaches the page server.
+    pub(crate) fn request_arrives(
+        &mut self,
+        connection: ConnectionId,
+        is_member: impl Fn() -> bool,
+    ) {
+        self.is_fenced
+            .entry(connection)
+            .or_insert_with(|| !is_member());
+    }
+
+    /// Checks an answer of the page server. Returns whether it fences a station.
+    pub(crate) fn answered(
+        &self,
+        connection: ConnectionId,
+        answer: &LineAnswer,
+    ) -> Result<bool, Violation> {
+        let is_fenced = self.is_fenced.get(&connection) == Some(&true);
+        let is_refusal = matches!(answer, LineAnswer::Lost(_));
+        require(!is_fenced || is_refusal, "fencing", || {
+            format!(
+                "the page server serves a station that the cluster has removed, on {connection:?}"
+            )
+        })?;
+        Ok(is_fenced)
+    }
+}
