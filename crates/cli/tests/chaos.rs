@@ -2,7 +2,7 @@
 //! the report says what was killed and how it healed.
 use serde_json::Value;
 
-use crate::common::{assert_fails, json, output};
+use crate::common::{assert_fails, concurrently, json, output};
 
 fn kills(summary: &Value) -> &Vec<Value> {
     summary["chaos"]["kills"].as_array().unwrap()
@@ -70,6 +70,34 @@ fn bank_keeps_its_sum_in_chaos() {
         assert_eq!(counted, kills(&summary).len() as u64);
     }
     assert!(kinds.len() >= 3 && servers > 0, "{kinds:?}, {servers}");
+}
+
+#[test]
+fn a_stopped_process_is_resumed_or_replaced() {
+    // The first strike of each seed: its kind, and whether it hits the page server.
+    let cases = [
+        (68, "hang", false),
+        (116, "hang", true),
+        (40, "pause", false),
+        (12, "pause", true),
+        (4, "stall", false),
+        (87, "stall", true),
+    ];
+    concurrently(cases, |(seed, kind, is_server)| {
+        let summary = json(&format!(
+            "run bank --stations 2 --chaos 100ms --chaos-every 100ms --chaos-seed {seed} --json \
+             --timeout 60s"
+        ));
+        assert_eq!(summary["verified"], true, "{summary}");
+        let stop = &kills(&summary)[0];
+        assert_eq!(stop["kind"], kind, "{stop}");
+        assert_eq!(stop["who"] == "page server", is_server, "{stop}");
+        let is_resumed = stop["resumed_after_ms"].is_f64();
+        let is_replaced = summary["deaths"][0]["who"] == stop["who"];
+        // The run may end first if the victim is a station that has no task.
+        assert!(is_resumed || is_replaced || !is_server, "{summary}");
+        assert!(!is_resumed || kind != "hang", "{summary}");
+    });
 }
 
 #[test]

@@ -18,7 +18,8 @@ const LEGEND: &str = "\
 at s: since the set up; was: what the victim was doing; log: records replayed
 back: ms from the kill until a successor was a member, or led; any: until a
 commit after the kill was seen, anybody's; own: until one of a successor was.
-The leader is asked each millisecond; to see a commit takes it two answers.";
+The leader is asked each millisecond; to see a commit takes it two answers.
+pause, stall and hang are SIGSTOP; a process that resumes may need no successor.";
 
 /// The report of `--chaos`. Names end in their units.
 #[derive(Debug, Serialize)]
@@ -59,6 +60,9 @@ impl Figures {
 /// The row of the figures that a kill counts in.
 fn kind(kill: &Kill) -> &'static str {
     match (kill.kind, kill.doing, kill.who) {
+        (StrikeKind::Pause, ..) => "paused",
+        (StrikeKind::Stall, ..) => "stalled",
+        (StrikeKind::Hang, ..) => "hung",
         (_, Doing::Recovering, _) => "while recovering",
         (StrikeKind::Two, ..) => "two at once",
         (StrikeKind::All, ..) => "all at once",
@@ -67,12 +71,15 @@ fn kind(kill: &Kill) -> &'static str {
     }
 }
 
-const KINDS: [&str; 5] = [
+const KINDS: [&str; 8] = [
     "station",
     "page server",
     "two at once",
     "all at once",
     "while recovering",
+    "paused",
+    "stalled",
+    "hung",
 ];
 
 impl ChaosReport {
@@ -95,8 +102,8 @@ impl ChaosReport {
     fn head(&self) -> String {
         let show = |seconds| show_duration(Duration::from_secs_f64(seconds));
         let kills = match self.kills.len() {
-            1 => "1 kill".to_owned(),
-            count => format!("{count} kills"),
+            1 => "1 fault".to_owned(),
+            count => format!("{count} faults"),
         };
         let rollbacks = match self.rollbacks {
             0 => "nothing was rolled back".to_owned(),
@@ -120,6 +127,7 @@ impl ChaosReport {
         if kills.len() > SHOWN_MAX {
             let slowness = |kill: &Kill| match (kill.back_after_ms, kill.any_commit_after_ms) {
                 (Some(back), Some(any)) => back.max(any),
+                (None, Some(any)) if kill.resumed_after_ms.is_some() => any,
                 _ => f64::INFINITY,
             };
             kills.sort_by(|a, b| slowness(b).total_cmp(&slowness(a)));

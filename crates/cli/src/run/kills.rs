@@ -1,4 +1,4 @@
-//! The processes that were killed on purpose, and how each kill healed.
+//! The processes that were killed or stopped on purpose, and how each fault healed.
 //!
 //! ```text
 //!   kill ──────► its successor is back ──────► the successor's first commit
@@ -39,7 +39,7 @@ pub(super) enum Doing {
     Recovering,
 }
 
-/// One kill. Names end in their units; a time that was not seen before the run was over is absent.
+/// One kill or stop. Names end in their units; a time that was not seen before the run was over is absent.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Kill {
     /// Since the program was set up.
@@ -49,6 +49,8 @@ pub(super) struct Kill {
     pub(super) who: Who,
     pub(super) pid: i32,
     pub(super) doing: Doing,
+    /// From SIGSTOP until SIGCONT; absent if the process was killed instead.
+    pub(super) resumed_after_ms: Option<f64>,
     /// From the kill until a successor said that it is a member, or that it leads.
     pub(super) back_after_ms: Option<f64>,
     /// From the kill until anybody's commit after it was seen.
@@ -77,6 +79,8 @@ struct Watch {
     floor: Option<u64>,
     /// The successor's.
     incarnation: Option<u64>,
+    /// The victim was resumed and then struck again, so its next restart belongs to that strike.
+    is_superseded: bool,
 }
 
 impl Kill {
@@ -94,6 +98,7 @@ impl Kill {
             who,
             pid,
             doing,
+            resumed_after_ms: None,
             back_after_ms: None,
             any_commit_after_ms: None,
             own_commit_after_ms: None,
@@ -107,6 +112,7 @@ impl Kill {
                 back: None,
                 floor: None,
                 incarnation: None,
+                is_superseded: false,
             },
         }
     }
@@ -118,6 +124,11 @@ impl Kill {
     fn back(&mut self, at: Instant, ready: &Ready, term: u64) {
         if at < self.watch.at {
             return; // The victim itself had just become ready.
+        }
+        // A resumed process may report that it has joined again, but its own first report is no recovery.
+        let is_first_report = matches!(self.doing, Doing::Starting | Doing::Recovering);
+        if self.watch.is_superseded || (self.resumed_after_ms.is_some() && is_first_report) {
+            return;
         }
         if self.watch.back.is_none() {
             self.watch.back = Some(at);
@@ -160,6 +171,10 @@ impl Kill {
 
     /// Whether something of it may still be seen at `now`.
     fn is_healing(&self, now: Instant) -> bool {
+        if self.resumed_after_ms.is_some() && self.watch.back.is_none() {
+            // It may never need a successor.
+            return self.any_commit_after_ms.is_none() && now < self.watch.at + EAGER_MAX;
+        }
         let is_own_due = match (self.who, self.own_commit_after_ms, self.watch.back) {
             (Who::Server(_), ..) | (_, Some(_), _) => false,
             (Who::Station(_), None, Some(back)) => now < back + IDLE_AFTER,
@@ -184,7 +199,19 @@ impl Kills {
     }
 
     pub(super) fn struck(&mut self, kill: Kill) {
+        for earlier in &mut self.log[self.first_open..] {
+            earlier.watch.is_superseded |=
+                earlier.who == kill.who && earlier.resumed_after_ms.is_some();
+        }
         self.log.push(kill);
+    }
+
+    /// The stopped process `pid` was sent SIGCONT.
+    pub(super) fn resumed(&mut self, pid: i32, at: Instant) {
+        let last = self.log.iter_mut().rfind(|kill| kill.pid == pid);
+        if let Some(kill) = last.filter(|kill| kill.kind.is_silent()) {
+            kill.resumed_after_ms = Some(kill.after_ms(at));
+        }
     }
 
     /// A successor of `who` is ready, in this term.

@@ -81,7 +81,8 @@ impl Record {
     pub(super) fn killed(&mut self, at: Instant, kill: &Kill) {
         let doing = serde_json::to_value(kill.doing).unwrap_or_default();
         if let Some(timeline) = self.wanted() {
-            let name = format!("kill -9 ({})", kill.kind.name());
+            let signal = if kill.kind.is_silent() { "STOP" } else { "9" };
+            let name = format!("kill -{signal} ({})", kill.kind.name());
             let known = details([("pid", kill.pid.into()), ("doing", doing)]);
             timeline.mark(lane(kill.who), MarkKind::Kill, name, Moment::of(at), known);
         }

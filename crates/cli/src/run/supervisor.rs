@@ -30,6 +30,7 @@ use super::progress::View;
 use super::record::Record;
 use super::slot::{self, Slot};
 use super::stall::Stall;
+use super::striking::Stopped;
 use super::summary::{Memory, Summary};
 use super::tally::Tally;
 use crate::ready::ServerReady;
@@ -62,6 +63,8 @@ pub(super) struct Supervisor {
     pub(super) kills: Kills,
     /// Whose successors are killed, too, and when.
     pub(super) successors: Vec<(Instant, Who)>,
+    /// The process that chaos has stopped.
+    pub(super) stopped: Option<Stopped>,
     /// Polls the cluster's status once the page servers are ready.
     pub(super) probe: Option<Probe>,
     stall: Stall,
@@ -124,6 +127,7 @@ impl Supervisor {
             chaos,
             kills: Kills::default(),
             successors: Vec::new(),
+            stopped: None,
             probe: None,
             // With --spread, stations that died are not expected back.
             stall: Stall::new(if options.spread { 0 } else { options.stations }),

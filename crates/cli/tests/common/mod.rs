@@ -115,6 +115,20 @@ pub(crate) fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
     wait_for(what, || is_so().then_some(()));
 }
 
+/// Runs the cases of a test concurrently, because they mostly wait for timeouts.
+pub(crate) fn concurrently<T: Send + std::fmt::Debug>(
+    cases: impl IntoIterator<Item = T>,
+    run: impl Fn(T) + Sync,
+) {
+    let test = std::thread::current().name().unwrap_or_default().to_owned();
+    std::thread::scope(|scope| {
+        for case in cases {
+            let thread = std::thread::Builder::new().name(format!("{test} {case:?}"));
+            thread.spawn_scoped(scope, || run(case)).unwrap();
+        }
+    });
+}
+
 /// Waits until so many processes live that `supervisor` started.
 #[track_caller]
 pub(crate) fn wait_for_members(supervisor: Pid, count: usize) {

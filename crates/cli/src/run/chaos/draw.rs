@@ -1,5 +1,6 @@
 //! Draws the strikes of a seed: the same ones on every machine, whatever happens in the run.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use plurix_apps::bank::SplitMix64;
@@ -11,6 +12,14 @@ use crate::run::plan::Who;
 const TWO: u64 = 12;
 const ALL: u64 = 8;
 const AGAIN: u64 = 20;
+const PAUSE: u64 = 8;
+const STALL: u64 = 5;
+const HANG: u64 = 5;
+/// Length of a pause, in percent of the failure timeout.
+const PAUSE_PERCENT: Range<u64> = 1..50;
+/// Length of a stall. The supervisor soon kills a process that was declared failed, so a stall ends
+/// around that moment: the process may resume just before its removal, or after it.
+const STALL_PERCENT: Range<u64> = 90..130;
 /// A successor that is killed while it comes back is so old at most. A station is back after a few
 /// milliseconds; a page server takes longer the longer its log is.
 const STATION_AGAIN_MAX: Duration = Duration::from_millis(5);
@@ -30,6 +39,12 @@ pub(in crate::run) enum StrikeKind {
     All,
     /// One process, and then its successor.
     Again,
+    /// SIGSTOP, and SIGCONT well within the failure timeout.
+    Pause,
+    /// SIGSTOP, and SIGCONT at about the failure timeout or later.
+    Stall,
+    /// SIGSTOP without SIGCONT.
+    Hang,
 }
 
 impl StrikeKind {
@@ -41,7 +56,15 @@ impl StrikeKind {
             Self::Two => "two",
             Self::All => "all",
             Self::Again => "again",
+            Self::Pause => "pause",
+            Self::Stall => "stall",
+            Self::Hang => "hang",
         }
+    }
+
+    /// Whether the victim is stopped instead of killed, so that its connections stay open.
+    pub(in crate::run) fn is_silent(self) -> bool {
+        matches!(self, Self::Pause | Self::Stall | Self::Hang)
     }
 }
 
@@ -54,6 +77,8 @@ pub(in crate::run) struct Strike {
     pub(in crate::run) victims: Vec<Who>,
     /// The successor of the first victim is killed so long after it was started.
     pub(in crate::run) again_after: Option<Duration>,
+    /// A stopped victim is resumed after this percentage of the failure timeout.
+    pub(in crate::run) resume_percent: Option<u32>,
 }
 
 /// The strikes, one after the other.
@@ -140,6 +165,9 @@ impl Iterator for Draw {
             ..TWO => StrikeKind::Two,
             dice if dice < TWO + ALL => StrikeKind::All,
             dice if dice < TWO + ALL + AGAIN => StrikeKind::Again,
+            dice if dice >= 100 - PAUSE => StrikeKind::Pause,
+            dice if dice >= 100 - PAUSE - STALL => StrikeKind::Stall,
+            dice if dice >= 100 - PAUSE - STALL - HANG => StrikeKind::Hang,
             _ => StrikeKind::One,
         };
         let victims = self.victims(kind);
@@ -147,7 +175,15 @@ impl Iterator for Draw {
             Who::Server(_) => SERVER_AGAIN_MAX,
             Who::Station(_) => STATION_AGAIN_MAX,
         });
+        let percents = match kind {
+            StrikeKind::Pause => Some(PAUSE_PERCENT),
+            StrikeKind::Stall => Some(STALL_PERCENT),
+            _ => None,
+        };
+        let resume_percent =
+            percents.map(|it| (it.start + self.generator.below(it.end - it.start)) as u32);
         Some(Strike {
+            resume_percent,
             at,
             kind,
             victims,
@@ -204,7 +240,7 @@ mod tests {
                 hit.extend(victims);
             }
         }
-        assert_eq!((kinds.len(), hit.len()), (4, 4), "{kinds:?}");
-        assert!(kinds[&StrikeKind::All] > 40 && kinds[&StrikeKind::One] > 500);
+        assert_eq!((kinds.len(), hit.len()), (7, 4), "{kinds:?}");
+        assert!(kinds[&StrikeKind::All] > 40 && kinds[&StrikeKind::One] > 350);
     }
 }

@@ -1,4 +1,4 @@
-//! `--chaos`: random kills, one strike a period, for a time.
+//! `--chaos`: random kills and stops, one strike a period, for a time.
 //!
 //! ```text
 //!  set up      1st period        2nd period        3rd period       over
@@ -32,7 +32,8 @@ pub(super) const AFTERMATH: Duration = Duration::from_secs(1);
 pub(crate) struct ChaosOptions {
     /// Kill -9 processes at random for so long after the program was set up, the page server
     /// included; of several, one loses its disk, too. Most strikes hit one process; some two at once, some all at once, and some hit a
-    /// process and then its successor while that is just coming back. A program without a fixed
+    /// process and then its successor while that is just coming back. Some are silent: they stop a
+    /// process with SIGSTOP, for less or more than the failure timeout, or for good. A program without a fixed
     /// amount of work (bank) works as long.
     #[arg(
         long, global = true, value_name = "TIME", help_heading = "Chaos",
