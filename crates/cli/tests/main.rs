@@ -32,6 +32,7 @@ mod run;
 mod scenes;
 mod servers;
 mod shares;
+mod silent_failures;
 mod snoop;
 mod stalls;
 mod teams;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use plurix::Station;
 use plurix::net::Secret;
 use plurix_apps::bank::{self, BankRun, Options};
-use plurix_apps::{App, Report};
+use plurix_apps::{App, Progress, Report};
 
 use super::wait_for;
 
@@ -55,6 +55,11 @@ impl Program {
         };
         let goal = newest() + more;
         wait_for("progress", || (newest() >= goal).then_some(()));
+    }
+
+    pub(crate) fn progress(&mut self) -> Progress {
+        self.observer.latest().unwrap();
+        self.app.progress(&mut self.observer).unwrap()
     }
 
     /// Closes the bank, if it is one, and waits for the end of the work, for as long as it goes on; the

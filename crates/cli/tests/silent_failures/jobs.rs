@@ -1,0 +1,157 @@
+//! A submitted C stencil on two hosts.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use super::cluster::{Cluster, Outage};
+use crate::common::{Member, c, concurrently, file, json_of};
+
+/// A job that has taken a checkpoint, and runs slowly until the test lets it finish.
+struct Job {
+    cluster: Cluster,
+    expected: String,
+    /// `plurix output --follow`, which runs through all faults.
+    follower: Member,
+}
+
+impl Job {
+    fn start(servers: usize) -> Option<Self> {
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/stencil.c");
+        let build = tempfile::tempdir().unwrap();
+        let (program, serial) = (build.path().join("stencil"), build.path().join("serial"));
+        c::compile_job(&source, &program)?;
+        c::compile_native(&source, &serial);
+        let expected = Command::new(serial).arg("1").arg(build.path()).output();
+        let expected = String::from_utf8(expected.unwrap().stdout).unwrap();
+        assert_eq!(expected.lines().count(), 150);
+
+        let cluster = Cluster::start(servers)?;
+        let dir = cluster.network.dir();
+        file(dir, "slow", b"");
+        let arguments = format!(
+            "--json --workers 2 {} 2 {}",
+            program.display(),
+            dir.display()
+        );
+        json_of(cluster.client("submit", &arguments));
+        let number = &cluster.query("programs")[0]["number"];
+        let follower = Member::spawn(cluster.client("output", &format!("{number} --follow")));
+        let job = Self {
+            cluster,
+            expected,
+            follower,
+        };
+        job.wait_for_checkpoints();
+        for host in job.cluster.workers() {
+            let processes = job.cluster.network.host(host).processes();
+            assert_eq!(processes.len(), 2, "a station and one worker on each host");
+        }
+        file(job.cluster.network.dir(), "checkpointed", b"");
+        Some(job)
+    }
+
+    /// Waits for a checkpoint that began after this call.
+    #[track_caller]
+    fn wait_for_checkpoints(&self) {
+        let count = || {
+            let job = &self.cluster.query("programs")[0];
+            assert_eq!(job["state"], "running", "{job}");
+            job["lines"].as_u64().unwrap()
+        };
+        // One may be complete already, but not counted yet.
+        let goal = count() + 2;
+        self.cluster.wait_until("a checkpoint", || count() >= goal);
+    }
+
+    /// Lets the job run at full speed, and checks its exit code and that all output appears once.
+    fn finish(self) {
+        let cluster = &self.cluster;
+        fs::remove_file(cluster.network.dir().join("slow")).unwrap();
+        let mut checkpoints = None;
+        // The time limit applies to each checkpoint, not to the whole job.
+        while cluster.wait_for("progress of the job", || {
+            let job = &cluster.query("programs")[0];
+            let is_running = job["state"] == "running";
+            assert!(is_running || job["exit_code"] == 0, "{job}");
+            let before = std::mem::replace(&mut checkpoints, job["lines"].as_u64());
+            (!is_running || before != checkpoints).then_some(is_running)
+        }) {}
+        assert_eq!(self.follower.end_with_output().0, self.expected);
+    }
+}
+
+#[test]
+fn a_job_resumes_after_a_workers_host_crashes() {
+    concurrently([(0, false), (1, true)], |(victim, has_spare)| {
+        let Some(mut job) = Job::start(1) else { return };
+        if has_spare {
+            job.cluster.start_spare();
+        }
+        job.cluster.network.crash(job.cluster.workers()[victim]);
+        job.wait_for_checkpoints();
+        job.finish();
+    });
+}
+
+#[test]
+fn checkpoints_continue_after_the_leaders_host_crashes() {
+    let Some(job) = Job::start(3) else { return };
+    let members = job.cluster.members();
+    job.cluster.network.crash(job.cluster.leader());
+    job.wait_for_checkpoints();
+    assert_eq!(job.cluster.members(), members, "no worker was restarted");
+    job.finish();
+}
+
+#[test]
+fn one_of_two_hosts_that_cannot_reach_each_other_is_excluded() {
+    concurrently(["both directions", "one direction"], |blocked| {
+        let Some(job) = Job::start(1) else { return };
+        let (cluster, [one, other]) = (&job.cluster, job.cluster.workers());
+        match blocked {
+            "both directions" => cluster.network.partition(one, other),
+            _ => cluster.network.block(one, other),
+        }
+        job.wait_for_checkpoints();
+        let ips = [one, other].map(|host| &cluster.network.host(host).ip);
+        let logs = cluster.log(one) + &cluster.log(other);
+        let names_both = |line: &str| ips.iter().all(|ip| line.contains(*ip));
+        assert!(logs.lines().any(names_both), "{logs}");
+        job.finish();
+    });
+}
+
+#[test]
+fn a_host_that_returns_is_fenced_from_a_job() {
+    concurrently(
+        [(Outage::Pause, 0), (Outage::Partition, 1)],
+        |(outage, victim)| {
+            let Some(job) = Job::start(1) else { return };
+            let victim = job.cluster.workers()[victim];
+            job.cluster.begin_outage(outage, victim);
+            job.cluster.wait_for_removal(victim);
+            job.wait_for_checkpoints();
+            job.cluster.end_outage(outage, victim);
+            job.cluster.wait_until("the exit of the fenced worker", || {
+                job.cluster.network.host(victim).processes().len() == 1
+            });
+            job.wait_for_checkpoints();
+            job.finish();
+        },
+    );
+}
+
+#[test]
+fn a_suspended_job_continues_without_recovery() {
+    concurrently([1, 3], |servers| {
+        let Some(job) = Job::start(servers) else {
+            return;
+        };
+        let members = job.cluster.members();
+        job.cluster.suspend();
+        job.wait_for_checkpoints();
+        assert_eq!(job.cluster.members(), members, "no worker was restarted");
+        job.finish();
+    });
+}

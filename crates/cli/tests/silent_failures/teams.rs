@@ -1,0 +1,154 @@
+//! Jacobi's method as a Rust team of two stations, under each consistency model.
+
+use std::time::Duration;
+
+use plurix::team::{Consistency, LineOptions};
+use plurix_apps::jacobi::JacobiOptions;
+use plurix_apps::team::{OnTeam, Places, TeamArguments};
+use plurix_apps::{AppCommand, Report};
+use rustix::process::{Signal, kill_process};
+use serde_json::Value;
+
+use super::cluster::{Cluster, Outage};
+use crate::common::program::Program;
+use crate::common::{Member, concurrently, members_of, output, wait_for};
+
+/// Each consistency model, and whether stations log messages.
+const MODELS: [(Consistency, bool); 4] = [
+    (Consistency::Weak, false),
+    (Consistency::Sequential, false),
+    (Consistency::Transactional, false),
+    (Consistency::Weak, true),
+];
+
+/// Iterations to try in turn, until a run is still in progress when the fault comes.
+const ITERATIONS: [u64; 5] = [200, 1_000, 5_000, 25_000, 125_000];
+
+/// Runs a team, starts `fault` in the middle of it, and then calls `recover`. The result is
+/// compared with that of a serial run.
+fn run_team(
+    (model, logging): (Consistency, bool),
+    fault: impl Fn(&mut Cluster),
+    recover: impl Fn(&mut Cluster),
+) -> Option<Report> {
+    for iterations in ITERATIONS {
+        let mut cluster = Cluster::start(1)?;
+        let team = TeamArguments {
+            model,
+            logging,
+            ..TeamArguments::default()
+        };
+        let program = JacobiOptions {
+            side: 64,
+            iterations,
+        };
+        let places = Places {
+            lines: Some(LineOptions::every(Duration::from_millis(20))),
+            ..Places::new(2)
+        };
+        let app = AppCommand::Jacobi(OnTeam { program, team }).into_app(places);
+        let secret = cluster.network.dir().join("authority/secret");
+        let mut program = Program::begin(app.unwrap(), &cluster.unix_address(), Some(&secret));
+        wait_for("the first phases", || (program.progress().done > 0).then_some(()));
+        let mut is_running = || {
+            let progress = program.progress();
+            progress.done + 1 < progress.total
+        };
+        if !is_running() {
+            continue;
+        }
+        fault(&mut cluster);
+        if is_running() {
+            recover(&mut cluster);
+            return Some(program.ends());
+        }
+    }
+    panic!("every run ended before the fault");
+}
+
+fn restarts(report: &Report) -> u64 {
+    let fact = report
+        .facts
+        .iter()
+        .find(|(name, _)| name == "team restarts");
+    fact.unwrap().1.as_u64().unwrap()
+}
+
+fn host_returns_after(outage: Outage) {
+    concurrently(MODELS, |model| {
+        let victim = |cluster: &Cluster| cluster.workers()[1];
+        let fault = |cluster: &mut Cluster| {
+            cluster.begin_outage(outage, victim(cluster));
+            cluster.wait_for_removal(victim(cluster));
+        };
+        // The old station wakes up with its old links while its replacement starts to compute.
+        run_team(model, fault, |cluster| {
+            cluster.start_spare();
+            cluster.end_outage(outage, victim(cluster));
+        });
+    });
+}
+
+#[test]
+fn a_paused_host_that_returns_is_fenced_from_a_team() {
+    host_returns_after(Outage::Pause);
+}
+
+#[test]
+fn a_partitioned_host_that_returns_is_fenced_from_a_team() {
+    host_returns_after(Outage::Partition);
+}
+
+#[test]
+fn a_team_continues_on_a_spare_after_a_host_crashes() {
+    concurrently(MODELS, |model| {
+        let fault = |cluster: &mut Cluster| cluster.network.crash(cluster.workers()[0]);
+        run_team(model, fault, Cluster::start_spare);
+    });
+}
+
+#[test]
+fn a_suspended_team_continues_without_recovery() {
+    let report = run_team(MODELS[0], |cluster| cluster.suspend(), |_| {});
+    assert_eq!(report.as_ref().map_or(0, restarts), 0, "{report:?}");
+}
+
+/// Runs `plurix run jacobi` and stops one station for good. Returns whether the run was still in
+/// progress then.
+fn run_with_a_stopped_station(side: u64, iterations: u64) -> bool {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path().display();
+    let mut run = Member::start(&format!(
+        "run jacobi --side {side} --iterations {iterations} --stations 2 --dir {dir} --json"
+    ));
+    let is_running = wait_for("the first phases", || {
+        let top = output(&format!("top unix:{dir}/socket --json --once"));
+        let top: Value = serde_json::from_slice(&top.stdout).unwrap_or_default();
+        let is_running = top["teams"][0]["state"] == "runs";
+        (is_running || run.has_ended()).then_some(is_running)
+    });
+    let members = members_of(run.pid());
+    let station = members
+        .iter()
+        .find(|(_, line)| line.contains("--station=2"));
+    let Some((pid, _)) = station.filter(|_| is_running) else {
+        return false;
+    };
+    let _ = kill_process(*pid, Signal::STOP);
+    let summary: Value = serde_json::from_str(&run.end_with_output().0).unwrap();
+    assert_eq!(summary["verified"], true, "{summary}");
+    let is_replaced = summary["deaths"][0]["who"] == "station 2";
+    is_replaced && summary["facts"]["team restarts"].as_u64() > Some(0)
+}
+
+#[test]
+fn plurix_run_replaces_a_stopped_station() {
+    let mut iterations = ITERATIONS.into_iter();
+    assert!(iterations.any(|iterations| run_with_a_stopped_station(200, iterations)));
+}
+
+#[test]
+#[ignore = "takes half a minute"]
+fn plurix_run_replaces_a_stopped_station_in_a_large_run() {
+    assert!(run_with_a_stopped_station(1_500, 5_000));
+}
