@@ -29,6 +29,8 @@ impl Joining {
         options.station = None;
         options.observer = true;
         options.spin = team.spin;
+        // The team is running, so an election or a slow handshake must not end this station.
+        options.join_timeout = options.patience;
         Ok(Self { address, options })
     }
 
