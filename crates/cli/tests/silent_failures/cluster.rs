@@ -72,7 +72,7 @@ impl Cluster {
     fn spawn(&mut self, host: usize, arguments: &str) {
         let log = File::create(self.log_path(host)).unwrap();
         let mut command = self.network.host(host).plurix_with_keys(arguments);
-        command.env("PLURIX_LOG", "info");
+        command.env("PLURIX_LOG", "warn,plurix::team=info,plurix::session=info");
         command.stdout(log.try_clone().unwrap()).stderr(log);
         self.children.push(command.spawn().unwrap());
     }

@@ -1,31 +1,41 @@
 //! A submitted C stencil on two hosts.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::OnceLock;
 
 use super::cluster::{Cluster, Outage};
 use crate::common::{Member, c, concurrently, file, json_of};
 
+/// The stencil's executable, which is linked once for all tests, and the output of a serial run.
+fn stencil() -> Option<&'static (PathBuf, String)> {
+    static STENCIL: OnceLock<(PathBuf, String)> = OnceLock::new();
+    plurix_skip::require_program("cc", &["--version"]).then_some(())?;
+    Some(STENCIL.get_or_init(|| {
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/stencil.c");
+        let dir = Path::new(env!("CARGO_TARGET_TMPDIR"));
+        let (program, serial) = (dir.join("stencil"), dir.join("stencil-serial"));
+        c::compile_job(&source, &program).unwrap();
+        c::compile_native(&source, &serial);
+        let output = Command::new(serial).arg("1").arg(dir).output().unwrap();
+        let expected = String::from_utf8(output.stdout).unwrap();
+        assert_eq!(expected.lines().count(), 150);
+        (program, expected)
+    }))
+}
+
 /// A job that has taken a checkpoint, and runs slowly until the test lets it finish.
 struct Job {
     cluster: Cluster,
-    expected: String,
+    expected: &'static str,
     /// `plurix output --follow`, which runs through all faults.
     follower: Member,
 }
 
 impl Job {
     fn start(servers: usize) -> Option<Self> {
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/stencil.c");
-        let build = tempfile::tempdir().unwrap();
-        let (program, serial) = (build.path().join("stencil"), build.path().join("serial"));
-        c::compile_job(&source, &program)?;
-        c::compile_native(&source, &serial);
-        let expected = Command::new(serial).arg("1").arg(build.path()).output();
-        let expected = String::from_utf8(expected.unwrap().stdout).unwrap();
-        assert_eq!(expected.lines().count(), 150);
-
+        let (program, expected) = stencil()?;
         let cluster = Cluster::start(servers)?;
         let dir = cluster.network.dir();
         file(dir, "slow", b"");

@@ -49,7 +49,9 @@ fn run_team(
         let app = AppCommand::Jacobi(OnTeam { program, team }).into_app(places);
         let secret = cluster.network.dir().join("authority/secret");
         let mut program = Program::begin(app.unwrap(), &cluster.unix_address(), Some(&secret));
-        wait_for("the first phases", || (program.progress().done > 0).then_some(()));
+        wait_for("the first phases", || {
+            (program.progress().done > 0).then_some(())
+        });
         let mut is_running = || {
             let progress = program.progress();
             progress.done + 1 < progress.total
