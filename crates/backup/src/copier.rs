@@ -61,15 +61,15 @@ impl Copier {
             let (mut target, mut uploader, mut is_last) = (None, None, false);
             loop {
                 let result = round(&options, &mut target, &mut uploader, &mut notify);
+                notify(match &result {
+                    Ok(()) => Notice::Succeeded,
+                    Err(error) => Notice::Failed(error.to_string()),
+                });
                 // A shutdown does not wait for a second timeout of an unreachable location.
                 let is_ending = ended.try_recv() == Err(TryRecvError::Disconnected);
                 if is_last || is_ending && result.as_ref().is_err_and(is_timeout) {
                     return result;
                 }
-                notify(match result {
-                    Ok(()) => Notice::Succeeded,
-                    Err(error) => Notice::Failed(error.to_string()),
-                });
                 is_last = ended.recv_timeout(options.every) != Err(RecvTimeoutError::Timeout);
             }
         };

@@ -66,8 +66,8 @@ pub enum BackupError {
     },
     /// Backups that predate timelines appear to come from diverged heaps.
     #[error(
-        "the newest backup is ambiguous: checkpoint {last} has the highest term, but checkpoint \
-         {latest} was taken later; compare them with --list and choose one with --checkpoint"
+        "the newest backup is ambiguous: checkpoint {last} has the highest term, but another \
+         was taken later; compare them with --list, or restore the later one with --checkpoint {latest}"
     )]
     LegacyOutOfOrder {
         /// The checkpoint that is last by generation and term.

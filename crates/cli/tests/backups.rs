@@ -232,3 +232,10 @@ fn a_silent_location_blocks_neither_checkpoints_nor_shutdown() {
         assert_fails(&list, 1, &["timed out"]);
     }
 }
+
+#[test]
+fn a_run_reports_that_its_backup_failed() {
+    let run = output("run bank --transfers 50 --images /dev/null/backup");
+    let errors = crate::common::errors(&run);
+    assert!(errors.contains("backups are failing"), "{errors}");
+}

@@ -9,7 +9,7 @@ use super::event::{CoordinatorEvent, Event, ProcessEvent};
 use super::plan::Who;
 use super::probe::Probe;
 use super::supervisor::Supervisor;
-use crate::member_events::MemberLine;
+use crate::member_events::{MemberEvent, MemberLine};
 
 /// The coordinator may be in the middle of a computation.
 const COORDINATOR_GRACE: Duration = Duration::from_millis(500);
@@ -43,6 +43,16 @@ impl Supervisor {
         // A stopped process hears no other signal before it goes on.
         self.signal(is_meant, &[Signal::TERM, Signal::CONT]);
         if !self.wait(grace, |run| run.living(is_meant) == 0) {
+            if self
+                .slots
+                .keys()
+                .any(|who| who.is_server() && is_meant(*who))
+            {
+                self.view.announce(format_args!(
+                    "warning: killing a page server that has not stopped; its final checkpoint or \
+                     backup may be missing"
+                ));
+            }
             self.signal(is_meant, &[Signal::KILL]);
             self.wait(Duration::MAX, |run| run.living(is_meant) == 0);
         }
@@ -91,6 +101,13 @@ impl Supervisor {
                     if let Ok(MemberLine::Event(event)) = serde_json::from_str(&line) {
                         self.record.told(who, &event);
                         self.tally.checkpoints.told(&event);
+                        // The final checkpoint and the final backup can still fail.
+                        if let MemberEvent::Notice { text, .. } = event
+                            && who.is_server()
+                            && text.starts_with("warning: ")
+                        {
+                            self.view.announce(format_args!("{who}: {text}"));
+                        }
                     }
                 }
             }
