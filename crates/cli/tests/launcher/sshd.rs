@@ -45,10 +45,12 @@ impl Cluster {
         for (number, host) in cluster.network.hosts().iter().enumerate() {
             let (tmp, pid_file) = (cluster.tmp(number), dir.join(format!("sshd{number}.pid")));
             fs::create_dir(&tmp).unwrap();
+            // HOME keeps out the user's login scripts, which may be slow or not survive a crash.
             let config = format!(
                 "HostKey {key}\nAuthorizedKeysFile {key}.pub\nStrictModes no\nPidFile {}\n\
-                 SetEnv TMPDIR={}\n",
+                 SetEnv HOME={} TMPDIR={}\n",
                 pid_file.display(),
+                dir.display(),
                 tmp.display()
             );
             let config = file(&dir, &format!("sshd{number}.conf"), config.as_bytes());
