@@ -1,7 +1,6 @@
 //! A station: one member of the cluster, its memory, and the transactions it runs.
 
 mod activities;
-mod discard;
 mod durable;
 mod fairness;
 mod heap;

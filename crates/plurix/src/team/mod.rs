@@ -52,6 +52,7 @@
 
 mod common;
 mod courier;
+mod discard;
 mod engine;
 mod fingerprint;
 mod form;

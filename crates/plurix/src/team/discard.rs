@@ -9,11 +9,11 @@ use plurix_wire::message::recovery_line::{Discard, LineAnswer, LineRequest};
 use plurix_wire::message::{Life, PageRun, ToLeader, ToStation};
 use plurix_wire::{PAGE_BYTES, PageNumber, TeamId};
 
-use super::Station;
 use crate::admin::exchange;
 use crate::error::{ErrorKind, Result};
 use crate::ptr::Ptr;
 use crate::session::HANDSHAKE_MAX;
+use crate::station::Station;
 use crate::transaction::Transaction;
 
 /// A connection that has not answered after this time is replaced.
@@ -55,7 +55,7 @@ impl Station {
     /// Like [`discard`](Self::discard). The page server first forgets the checkpoint of `team`, and
     /// drops any that is still being uploaded. Without a route to the page server there are no
     /// checkpoints, and nothing is discarded.
-    pub(crate) fn discard_run(
+    pub(super) fn discard_run(
         &mut self,
         team: Option<TeamId>,
         run: PageRun,
