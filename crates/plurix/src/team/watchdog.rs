@@ -30,6 +30,9 @@ const REPORT_AFTER: Duration = Duration::from_secs(5);
 /// A checkpoint is overdue after two checkpoint intervals plus this time.
 const OVERDUE_GRACE: Duration = Duration::from_secs(5);
 
+/// A rank, and whether it answered a probe.
+type ProbeResult = (Rank, bool);
+
 /// Publishes the warnings of one team, and withdraws them when it is dropped.
 pub(super) struct Warnings {
     session: SessionWatch,
@@ -96,7 +99,7 @@ pub(super) struct Watchdog {
     rank: Rank,
     addresses: Vec<Address>,
     origin: Instant,
-    probes: (Sender<(Rank, bool)>, Receiver<(Rank, bool)>),
+    probes: (Sender<ProbeResult>, Receiver<ProbeResult>),
     /// Ranks to which a heartbeat is due.
     heartbeats: Vec<Rank>,
 }
