@@ -161,7 +161,7 @@ fn serve(
     }
     options.address = address.map(str::parse).transpose()?;
     // A measurement may stop server or stations for a while.
-    options.silence_max = kind.silence.unwrap_or(SILENCE_MAX);
+    options.failure_timeout = kind.silence.unwrap_or(SILENCE_MAX);
     options.checkpoint = kind.checkpoints.map(|wished| {
         let mut options = CheckpointOptions::new(wished.strategy);
         options.every = wished.every.unwrap_or(NEVER);

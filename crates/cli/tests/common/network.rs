@@ -69,7 +69,11 @@ impl Network {
         let mut hosts = Vec::new();
         for number in 0..count {
             let namespace = switch.linked(&format!("port{number}"))?;
-            switch.does("ip", &format!("link set port{number} master bridge0 up"));
+            // Without ARP, a detached host cannot reach the bridge's own address through its port.
+            switch.does(
+                "ip",
+                &format!("link set port{number} arp off master bridge0 up"),
+            );
             let ip = format!("10.78.0.{}", number + 1);
             hosts.push(host(namespace, &format!("host-{number}"), ip, "uplink"));
         }
