@@ -261,7 +261,7 @@ mod tests {
     fn settings_survive_the_environment() {
         let blocking =
             LineOptions::every(Duration::from_millis(5)).strategy(CheckpointStrategy::Blocking);
-        for consistency in Consistency::ALL.map(Some).into_iter().chain([None]) {
+        for consistency in Consistency::ALL.iter().copied().map(Some).chain([None]) {
             let settings = Settings {
                 name: "program-1-0".to_owned(),
                 stations: 3,
