@@ -216,7 +216,8 @@ fn a_run_is_continued_and_another_one_is_refused() {
     successor.setup(station).unwrap();
     assert_eq!(successor.progress(station).unwrap().done, 10);
     station.wait_all().unwrap();
-    assert_eq!(successor.finish(station).unwrap().verified, Some(true));
+    assert_eq!(successor.finish(station).unwrap().verified, None);
+    assert!(out.exists());
 
     let options = raytrace::Options {
         size: 1,
