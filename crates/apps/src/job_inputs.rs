@@ -65,8 +65,10 @@ impl Inputs {
         }
         let (mut files, mut modified) = (BTreeMap::new(), Vec::new());
         for argument in &submission.arguments {
-            // Both `FILE` and `--option=FILE`.
-            for path in argument.as_bytes().splitn(2, |byte| *byte == b'=') {
+            // `FILE`, `--option=FILE` and `-oFILE`.
+            let bytes = argument.as_bytes();
+            let attached = bytes.strip_prefix(b"-").and_then(|option| option.get(1..));
+            for path in bytes.splitn(2, |byte| *byte == b'=').chain(attached) {
                 let path = Path::new(OsStr::from_bytes(path));
                 if let Ok((checksum, time)) = file_checksum(path) {
                     files.insert(path.display().to_string(), checksum);

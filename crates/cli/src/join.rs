@@ -69,6 +69,16 @@ pub(crate) fn is_away(error: &Error) -> bool {
     }
 }
 
+/// Whether the cluster has a leader that this machine cannot reach.
+pub(crate) fn is_leader_unreachable(error: &Error) -> bool {
+    let cause = match error.kind() {
+        ErrorKind::Connect(cause) => Some(cause),
+        ErrorKind::Gone { last, .. } => last.downcast_ref(),
+        _ => None,
+    };
+    matches!(cause, Some(ConnectError::Elsewhere { leader, .. }) if leader.is_some())
+}
+
 /// Whether only this life of the station is over: a new one can go on with the work.
 pub(crate) fn is_lost_session(error: &Error) -> bool {
     matches!(

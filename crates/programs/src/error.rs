@@ -72,8 +72,9 @@ pub enum ProgramError {
     /// The heap has no free address range for the job's memory.
     #[error(
         "the job needs {} MiB of contiguous address space, which the heap does not have; lower \
-         --memory or --workers, or use a larger heap (page-server --heap-bytes), which may \
-         need a higher `ulimit -v`",
+         --memory or --workers, or use a larger heap (page-server --heap-bytes). The \
+         default heap shrinks to fit `ulimit -v`, so if that is set, run `ulimit -v unlimited`: \
+         jobs reserve far more address space than they use memory",
         bytes >> 20
     )]
     AddressSpace {

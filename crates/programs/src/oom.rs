@@ -35,6 +35,9 @@ impl OomWatch {
                 bytes >> 20,
                 file.display()
             ),
+            None if cgroups.is_empty() => {
+                "out of memory: a cgroup limit or the machine's RAM is exhausted".to_owned()
+            }
             None => "out of memory: the machine's RAM is exhausted".to_owned(),
         })
     }

@@ -8,7 +8,7 @@ use plurix::net::Address;
 use plurix_apps::{App, AppError, Report};
 
 use super::event::{CoordinatorEvent, Event};
-use crate::join::{is_lost_session, is_shutdown, join};
+use crate::join::{is_leader_unreachable, is_lost_session, is_shutdown, join};
 use crate::output;
 
 /// It looks this often how far the program is.
@@ -48,6 +48,8 @@ impl Coordinator {
         for _ in 1..LIVES_MAX {
             match self.live() {
                 Err(AppError::Heap(error)) if is_lost_session(&error) || is_shutdown(&error) => {}
+                // The job is healthy, and giving up would stop it. The supervisor reports the wait.
+                Err(AppError::Heap(error)) if is_leader_unreachable(&error) => {}
                 result => return result,
             }
         }

@@ -62,7 +62,7 @@ pub enum ConnectError {
     )]
     KeysNeeded(Address),
     /// The peer did not finish the handshake in time.
-    #[error("{0} accepts connections but does not answer; is it a page server?")]
+    #[error("{0} does not answer; check that its host is up and that it is a page server")]
     Silent(Address),
     /// One side rejects the other.
     #[error("{address}: {why}")]
@@ -73,7 +73,10 @@ pub enum ConnectError {
         why: Rejection,
     },
     /// It is one of several page servers, and does not lead.
-    #[error("{address} is a page server that does not lead, and no other that leads was found")]
+    #[error("{address} is a follower, and {}", leader.as_ref().map_or_else(
+        || "no leader is elected".to_owned(),
+        |leader| format!("this machine cannot reach its leader {leader}"),
+    ))]
     Elsewhere {
         /// The address tried.
         address: Address,

@@ -113,6 +113,8 @@ fn observe(
         && station.incarnation() == incarnation
     {
         station.latest()?;
+        // The member list changes only when a transaction begins.
+        station.transaction(|_| Ok(()))?;
         let wants_idle = shared
             .upgrade()
             .is_some_and(|it| update(&it, |it| it.wants_idle));
