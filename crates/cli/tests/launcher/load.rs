@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{available_parallelism, scope, sleep};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::sshd::{Cluster, HOSTS};
 use crate::common::network::Host;
@@ -80,6 +80,8 @@ fn busy_hosts_are_not_declared_failed() {
     assert_eq!(detections, 0, "{log}");
     // The job is still running, and a real failure produces the messages that were counted.
     network.crash(HOSTS - 1);
+    let crashed = Instant::now();
     run.wait_for_log(ROLLBACK);
+    println!("rollback {:.1?} after a real crash", crashed.elapsed());
     run.wait_for_log(" died ");
 }

@@ -35,6 +35,10 @@ const LOOK_AGAIN: Span = Span::from_millis(1);
 /// and a line refused that has waited so long: a disk that was full is tried again each second.
 const PATIENCE: Span = Span::from_millis(3_000);
 
+/// Maximum pause after a replication backlog has drained. It lets a heartbeat renew the leader's
+/// lease, without which no commit is answered.
+const LEASE_PAUSE_MAX: Span = Span::from_millis(300);
+
 /// Which line is being written.
 #[derive(Debug, Clone, Default)]
 pub(super) struct LineLog {
@@ -43,6 +47,10 @@ pub(super) struct LineLog {
     due: Time,
     /// Since when the log has had no room.
     stalled: Option<Time>,
+    /// Since when a checkpoint has waited for the previous one to be replicated.
+    backlog_since: Option<Time>,
+    /// End of the pause after such a wait.
+    resume_at: Time,
     /// No line begins, so that checkpoints can.
     is_held: bool,
     /// What a replay has read of a line so far.
@@ -90,6 +98,10 @@ impl Leader {
             (self.line_log.team, self.line_log.stalled) = (team, None);
         }
         let Some(team) = team else { return };
+        if self.must_wait_for_replicas(now) {
+            self.line_log.due = now + LOOK_AGAIN;
+            return;
+        }
         let mut left = PAGES_AT_ONCE;
         while left > 0 {
             let Some(written) = self.write_some(now, team, left) else {
@@ -98,6 +110,23 @@ impl Leader {
             left -= written;
         }
         (self.line_log.due, self.line_log.stalled) = (now, None);
+    }
+
+    /// Applies backpressure: a checkpoint is not written until a quorum has the previous one.
+    /// Otherwise the replication backlog on a slow link grows without bound, and every commit and
+    /// membership change waits behind it.
+    fn must_wait_for_replicas(&mut self, now: Time) -> bool {
+        if !self.settings.is_replicated || self.is_within_line() {
+            return false;
+        }
+        let log = &mut *self.line_log;
+        if self.recovery_lines.last() > self.logged {
+            let waited = now.since(*log.backlog_since.get_or_insert(now));
+            log.resume_at = now + waited.min(LEASE_PAUSE_MAX);
+            return true;
+        }
+        log.backlog_since = None;
+        now < log.resume_at
     }
 
     /// Writes up to `most` pages, or behind the last one takes the line, which counts as so many; returns how
