@@ -102,14 +102,22 @@ impl Drop for Cluster {
 
 #[test]
 fn a_host_that_is_partitioned_from_another_hands_over_its_station() {
-    let Some(cluster) = Cluster::start(None) else {
-        return;
-    };
-    let switch = cluster.network.switch();
-    let (mut run, _) = start_long_job(|line| cluster.run(switch, line));
-    cluster.network.partition(2, 3);
-    run.summary();
-    assert!(run.log().contains("moving the stations"), "{}", run.log());
+    let mut log = String::new();
+    // If the two stations exchange no pages, a short job can finish before one is excluded.
+    for _ in 0..5 {
+        let Some(cluster) = Cluster::start(None) else {
+            return;
+        };
+        let switch = cluster.network.switch();
+        let (mut run, _) = start_long_job(|line| cluster.run(switch, line));
+        cluster.network.partition(2, 3);
+        run.summary();
+        log = run.log();
+        if log.contains("moving the stations") {
+            return;
+        }
+    }
+    panic!("no station was moved: {log}");
 }
 
 #[test]
