@@ -55,7 +55,7 @@ impl Heap {
     pub fn station(&self) -> plurix::Result<Station> {
         let mut options = Options::default();
         // A temporary heap does not come back after its process has exited.
-        options.patience = Duration::from_secs(3);
+        options.connect_timeout = Duration::from_secs(3);
         Station::join(&self.address, options)
     }
 }

@@ -9,16 +9,16 @@ use plurix_protocol::Time;
 use plurix_protocol::leader::{self, Leader};
 use plurix_server::{ServerError, recovery};
 use plurix_store::simulated::{Machine, SimulatedDisk};
-use plurix_store::{BootId, CheckpointError, CollectedPage, Cut, Options, Store};
-use plurix_wire::record::{Body, Record};
+use plurix_store::{BootId, CheckpointError, CheckpointRequest, CollectedPage, Options, Store};
+use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{
     CheckpointStrategy, ClusterId, Compression, Durability, PAGE_BYTES, PageBytes, PageNumber,
 };
 
 use crate::input::Input;
-use crate::log::{Files, HEAP_BYTES, PAGES, commit, files, joined, machine, seal_head};
+use crate::wal::{Files, HEAP_BYTES, PAGES, commit, files, fix_header_checksum, joined, machine};
 
-const HEAD_BYTES: usize = 4096;
+const HEADER_BYTES: usize = 4096;
 const FOOTER_BYTES: usize = 128;
 const ENTRY_BYTES: usize = 20;
 /// More edits make an input slow, not better.
@@ -47,7 +47,7 @@ pub(crate) fn check(bytes: &[u8]) {
     let mut files = original.files.clone();
     let mut is_forged = false;
     for _ in 0..EDITS_MAX {
-        if input.is_over() {
+        if input.is_empty() {
             break;
         }
         is_forged |= edit(&mut input, &mut files);
@@ -55,15 +55,15 @@ pub(crate) fn check(bytes: &[u8]) {
     let machine = machine(&files);
     // A page that cannot be read condemns its image, and the next start does without.
     for _ in 0..8 {
-        match start(&machine, strategy, (!is_forged).then_some(&original.heap)) {
-            Ending::Unreadable => machine.kill(),
-            Ending::Refused => return,
-            Ending::LedOn(heap) => {
+        match recover(&machine, strategy, (!is_forged).then_some(&original.heap)) {
+            Outcome::Unreadable => machine.kill(),
+            Outcome::Rejected => return,
+            Outcome::Checkpointed(heap) => {
                 machine.kill();
-                let again = start(&machine, strategy, (!is_forged).then_some(&heap));
-                let is_whole = matches!(again, Ending::LedOn(_));
+                let again = recover(&machine, strategy, (!is_forged).then_some(&heap));
+                let is_intact = matches!(again, Outcome::Checkpointed(_));
                 assert!(
-                    is_forged || is_whole,
+                    is_forged || is_intact,
                     "what was just written cannot be read"
                 );
                 return;
@@ -74,61 +74,64 @@ pub(crate) fn check(bytes: &[u8]) {
 }
 
 /// What became of a start.
-enum Ending {
-    Refused,
+enum Outcome {
+    Rejected,
     /// A page could not be read, and its image is condemned.
     Unreadable,
     /// It took a checkpoint of this heap.
-    LedOn(Heap),
+    Checkpointed(Heap),
 }
 
 /// Starts from what is there as a page server does, reads every page, commits, and takes a
 /// checkpoint. A sound heap must be the `expected` one.
-fn start(machine: &Machine, strategy: CheckpointStrategy, expected: Option<&Heap>) -> Ending {
+fn recover(machine: &Machine, strategy: CheckpointStrategy, expected: Option<&Heap>) -> Outcome {
     let Ok(mut store) = Store::create_or_open(machine.disk(), options(Compression::Lz4)) else {
-        return Ending::Refused;
+        return Outcome::Rejected;
     };
     let Ok((mut leader, stored)) = recovery::start_leader(&mut store, settings()) else {
-        return Ending::Refused;
+        return Outcome::Rejected;
     };
     let recovered = match recovery::replay(&mut store, &stored, &mut leader, None, |_| {}) {
         Ok(recovered) => recovered,
-        Err(ServerError::Unreadable(_)) => return Ending::Unreadable,
-        Err(_) => return Ending::Refused,
+        Err(ServerError::Unreadable(_)) => return Outcome::Unreadable,
+        Err(_) => return Outcome::Rejected,
     };
     let mut heap = Heap::new();
     for page in 0..PAGES as u32 {
         let mut is_readable = true;
-        let bytes = leader.page_from(PageNumber(page), |page| {
+        let bytes = leader.page_with(PageNumber(page), |page| {
             let loaded = recovery::load(&mut store, &stored, page);
             is_readable = loaded.is_ok();
             loaded.unwrap_or_else(|_| Arc::new([0; PAGE_BYTES]))
         });
         if !is_readable {
-            return Ending::Unreadable;
+            return Outcome::Unreadable;
         }
         heap.extend(bytes.map(|bytes| (page, *bytes)));
     }
     if let Some(expected) = expected {
-        let is_visible = |bytes: &PageBytes| *bytes != [0; PAGE_BYTES];
-        heap.retain(|_, bytes| is_visible(bytes));
+        let is_nonzero = |bytes: &PageBytes| *bytes != [0; PAGE_BYTES];
+        heap.retain(|_, bytes| is_nonzero(bytes));
         assert!(heap == *expected, "it is another heap than the log's");
     }
     let last = store.last();
     leader.start(Time(0), store.next_term(), recovered.new_generation);
-    if store.append(&Record::of_term(leader.term(), last)).is_err() {
-        return Ending::Refused;
+    if store
+        .append(&Record::term_start(leader.term(), last))
+        .is_err()
+    {
+        return Outcome::Rejected;
     }
-    lead_on(store, &mut leader, strategy, heap)
+    commit_and_checkpoint(store, &mut leader, strategy, heap)
 }
 
 /// One more commit, and a checkpoint of all.
-fn lead_on(
+fn commit_and_checkpoint(
     mut store: Store<SimulatedDisk>,
     leader: &mut Leader,
     strategy: CheckpointStrategy,
     mut heap: Heap,
-) -> Ending {
+) -> Outcome {
     let last = store.last();
     if !last.has_successor()
         || store
@@ -136,13 +139,13 @@ fn lead_on(
             .last()
             .is_some_and(|newest| newest.id.0 > 1000)
     {
-        return Ending::Refused; // Forged to be among the last of all.
+        return Outcome::Rejected; // Forged to be among the last of all.
     }
     store.maintain(Duration::ZERO);
     store.maintain(Duration::ZERO);
     let record = commit(last);
-    if store.room() < record.encoded_bytes() as u64 || store.append(&record).is_err() {
-        return Ending::Refused;
+    if store.commit_capacity() < record.encoded_bytes() as u64 || store.append(&record).is_err() {
+        return Outcome::Rejected;
     }
     apply(&mut heap, &record);
     let pages = heap
@@ -150,9 +153,9 @@ fn lead_on(
         .map(|(page, bytes)| (PageNumber(*page), Arc::new(*bytes)));
     let state = leader.encode_state();
     match checkpoint(&mut store, strategy, pages.collect(), state) {
-        Ok(()) => Ending::LedOn(heap),
+        Ok(()) => Outcome::Checkpointed(heap),
         // Pages to be carried, or to be folded into, are read first.
-        Err(_) => Ending::Refused,
+        Err(_) => Outcome::Rejected,
     }
 }
 
@@ -167,7 +170,7 @@ fn checkpoint(
     state: Vec<u8>,
 ) -> Result<(), CheckpointError> {
     let stamp = store.last();
-    store.begin_checkpoint(Cut {
+    store.begin_checkpoint(CheckpointRequest {
         stamp,
         state,
         strategy,
@@ -191,24 +194,28 @@ fn checkpoint(
 
 /// Changes one file of the checkpoints; returns whether checksums were computed anew.
 fn edit(input: &mut Input<'_>, files: &mut Files) -> bool {
-    let ours = |(at, (name, _)): (usize, &(String, Vec<u8>))| {
+    let is_checkpoint_file = |(at, (name, _)): (usize, &(String, Vec<u8>))| {
         (name.starts_with("images/") || name.starts_with("manifest.")).then_some(at)
     };
-    let candidates: Vec<usize> = files.iter().enumerate().filter_map(ours).collect();
+    let candidates: Vec<usize> = files
+        .iter()
+        .enumerate()
+        .filter_map(is_checkpoint_file)
+        .collect();
     let Some(chosen) = input.pick(&candidates) else {
         return false;
     };
     let (name, bytes) = &mut files[chosen];
     match input.below(8) {
-        0..=3 => poke(input, name, bytes),
+        0..=3 => corrupt_bytes(input, name, bytes),
         4 => {
             let at = input.below(bytes.len() + 1);
             bytes.truncate(at);
         }
-        5 => bytes.resize(bytes.len() + input.below(2 * HEAD_BYTES), 0),
+        5 => bytes.resize(bytes.len() + input.below(2 * HEADER_BYTES), 0),
         6 => drop(files.remove(chosen)),
         _ => {
-            seal_all(files);
+            fix_checksums(files);
             return true;
         }
     }
@@ -216,7 +223,7 @@ fn edit(input: &mut Input<'_>, files: &mut Files) -> bool {
 }
 
 /// Changes a few bytes, mostly in a part where they matter.
-fn poke(input: &mut Input<'_>, name: &str, bytes: &mut [u8]) {
+fn corrupt_bytes(input: &mut Input<'_>, name: &str, bytes: &mut [u8]) {
     let length = bytes.len();
     let (from, to) = match input.below(4) {
         _ if name.starts_with("manifest.") => (0, length),
@@ -235,35 +242,35 @@ fn poke(input: &mut Input<'_>, name: &str, bytes: &mut [u8]) {
 }
 
 /// A number in the footer of an image.
-fn footer_field(image: &[u8], at: usize) -> Option<usize> {
-    let footer = image.len().checked_sub(FOOTER_BYTES)?;
-    let bytes = image[footer + at..].first_chunk()?;
+fn footer_field(file: &[u8], at: usize) -> Option<usize> {
+    let footer = file.len().checked_sub(FOOTER_BYTES)?;
+    let bytes = file[footer + at..].first_chunk()?;
     usize::try_from(u64::from_le_bytes(*bytes)).ok()
 }
 
 /// Puts all checksums right, and what the manifests say of their images.
-fn seal_all(files: &mut Files) {
+fn fix_checksums(files: &mut Files) {
     let mut footers = BTreeMap::new();
     for (name, bytes) in files
         .iter_mut()
         .filter(|(name, _)| name.starts_with("images/"))
     {
-        if bytes.len() < HEAD_BYTES + FOOTER_BYTES {
+        if bytes.len() < HEADER_BYTES + FOOTER_BYTES {
             continue;
         }
-        seal_head(bytes, HEAD_BYTES);
-        let index = part(
+        fix_header_checksum(bytes, HEADER_BYTES);
+        let index = checksum_of_range(
             bytes,
             footer_field(bytes, 64),
             footer_field(bytes, 72),
             ENTRY_BYTES,
         );
-        let state = part(bytes, footer_field(bytes, 80), footer_field(bytes, 88), 1);
+        let state = checksum_of_range(bytes, footer_field(bytes, 80), footer_field(bytes, 88), 1);
         let footer_at = bytes.len() - FOOTER_BYTES;
         let footer = &mut bytes[footer_at..];
         footer[96..100].copy_from_slice(&index.to_le_bytes());
         footer[100..104].copy_from_slice(&state.to_le_bytes());
-        seal_head(footer, FOOTER_BYTES);
+        fix_header_checksum(footer, FOOTER_BYTES);
         let crc: [u8; 4] = footer[12..16].try_into().expect("four bytes");
         footers.insert(name.clone(), (crc, bytes.len() as u64));
     }
@@ -283,15 +290,20 @@ fn seal_all(files: &mut Files) {
                 break;
             }
         }
-        seal_head(bytes, usize::MAX);
+        fix_header_checksum(bytes, usize::MAX);
     }
 }
 
 /// The checksum of `count` elements of so many bytes from `at` on, where there are such.
-fn part(bytes: &[u8], at: Option<usize>, count: Option<usize>, each: usize) -> u32 {
-    let end = count.and_then(|count| at?.checked_add(count.checked_mul(each)?));
-    let part = at.zip(end).and_then(|(at, end)| bytes.get(at..end));
-    part.map_or(0, crc32fast::hash)
+fn checksum_of_range(
+    bytes: &[u8],
+    at: Option<usize>,
+    count: Option<usize>,
+    element_bytes: usize,
+) -> u32 {
+    let end = count.and_then(|count| at?.checked_add(count.checked_mul(element_bytes)?));
+    let range = at.zip(end).and_then(|(at, end)| bytes.get(at..end));
+    range.map_or(0, crc32fast::hash)
 }
 
 fn apply(heap: &mut Heap, record: &Record) {
@@ -312,12 +324,12 @@ struct Directory {
 
 fn original() -> &'static Directory {
     static ORIGINAL: OnceLock<Directory> = OnceLock::new();
-    ORIGINAL.get_or_init(make)
+    ORIGINAL.get_or_init(build_directory)
 }
 
 /// Four checkpoints, each of other pages in another way, and a log behind the last one. The log
 /// reaches back to the second last.
-fn make() -> Directory {
+fn build_directory() -> Directory {
     let machine = Machine::new();
     let mut heap = Heap::new();
     let compressions = [Compression::None, Compression::Lz4, Compression::Zstd];
@@ -328,18 +340,18 @@ fn make() -> Directory {
         let (mut leader, stored) = started.expect("the state is sound");
         let replayed = recovery::replay(&mut store, &stored, &mut leader, None, |_| {});
         replayed.expect("the log is sound");
-        let begun = Record::of_term(store.next_term(), store.last());
-        store.append(&begun).expect("the disk is sound");
-        leader.start(Time(0), begun.stamp.term, None);
+        let term_record = Record::term_start(store.next_term(), store.last());
+        store.append(&term_record).expect("the disk is sound");
+        leader.start(Time(0), term_record.stamp.term, None);
         if term == 1 {
             let joined = joined(store.last(), term);
-            log(&mut store, &mut leader, &mut heap, &joined);
+            append(&mut store, &mut leader, &mut heap, &joined);
         }
         for _ in 0..2 {
             let mut changed = BTreeMap::new();
             for _ in 0..7 {
                 let record = commit(store.last());
-                log(&mut store, &mut leader, &mut changed, &record);
+                append(&mut store, &mut leader, &mut changed, &record);
                 apply(&mut heap, &record);
             }
             let pages = changed
@@ -351,7 +363,7 @@ fn make() -> Directory {
         }
         for _ in 0..3 {
             let record = commit(store.last());
-            log(&mut store, &mut leader, &mut heap, &record);
+            append(&mut store, &mut leader, &mut heap, &record);
         }
         drop(store);
         machine.kill();
@@ -362,7 +374,7 @@ fn make() -> Directory {
     }
 }
 
-fn log(store: &mut Store<SimulatedDisk>, leader: &mut Leader, heap: &mut Heap, record: &Record) {
+fn append(store: &mut Store<SimulatedDisk>, leader: &mut Leader, heap: &mut Heap, record: &Record) {
     store.maintain(Duration::ZERO);
     store.maintain(Duration::ZERO);
     store.append(record).expect("there is room");

@@ -3,32 +3,33 @@
 
 use bytes::Bytes;
 use plurix_wire::diff::{Diffs, DiffsBuilder};
-use plurix_wire::{LINE_BYTES, PAGE_BYTES, PageNumber};
+use plurix_wire::{CACHE_LINE_BYTES, PAGE_BYTES, PageNumber};
 
 pub(crate) fn check(bytes: &[u8]) {
     let Ok(diffs) = Diffs::parse(Bytes::copy_from_slice(bytes)) else {
         return;
     };
     let mut builder = DiffsBuilder::new();
-    let (mut newest, mut joined) = (None, Vec::new());
+    let (mut previous, mut joined) = (None, Vec::new());
     for page in diffs.pages() {
         assert!(
-            newest.is_none_or(|newest| newest < page.page()),
+            previous.is_none_or(|previous| previous < page.page()),
             "pages ascend"
         );
-        newest = Some(page.page());
+        previous = Some(page.page());
         joined.extend_from_slice(page.encoded());
         let (mut lines, mut changed) = (0, 0);
         let (mut zeros, mut ones) = ([0; PAGE_BYTES], [0xff; PAGE_BYTES]);
         page.apply(&mut zeros);
         page.apply(&mut ones);
-        for line in page.line_diffs() {
+        for line in page.cache_line_diffs() {
             assert_ne!(line.changed, 0, "a line has changed");
-            lines |= 1 << line.line;
+            lines |= 1 << line.index;
             changed += line.changed.count_ones() as usize;
-            builder.push_line(page.page(), line.line, line.changed, line.bytes);
-            for at in 0..LINE_BYTES {
-                let (offset, is_changed) = (line.line * LINE_BYTES + at, line.changed >> at & 1);
+            builder.push_cache_line(page.page(), line.index, line.changed, line.bytes);
+            for at in 0..CACHE_LINE_BYTES {
+                let (offset, is_changed) =
+                    (line.index * CACHE_LINE_BYTES + at, line.changed >> at & 1);
                 let expected = if is_changed == 1 {
                     [line.bytes[at]; 2]
                 } else {
@@ -37,23 +38,31 @@ pub(crate) fn check(bytes: &[u8]) {
                 assert_eq!([zeros[offset], ones[offset]], expected);
             }
         }
-        assert_eq!((page.lines().0, page.changed_bytes()), (lines, changed));
+        assert_eq!(
+            (page.cache_lines().0, page.changed_bytes()),
+            (lines, changed)
+        );
     }
     assert_eq!(joined, bytes, "the pages are all of the bytes");
-    assert_eq!(diffs.is_empty(), newest.is_none());
+    assert_eq!(diffs.is_empty(), previous.is_none());
     assert_eq!(builder.finish(), diffs);
     if let Some(shorter) = bytes.len().checked_sub(1) {
-        let torn = Diffs::parse(Bytes::copy_from_slice(&bytes[..shorter]));
-        assert!(torn.is_err(), "the last byte belongs to a line");
+        let truncated = Diffs::parse(Bytes::copy_from_slice(&bytes[..shorter]));
+        assert!(truncated.is_err(), "the last byte belongs to a line");
     }
 }
 
 /// Differences in several pages.
 pub(crate) fn sample() -> Diffs {
     let mut builder = DiffsBuilder::new();
-    builder.push_line(PageNumber(3), 0, 1, &[7; LINE_BYTES]);
-    builder.push_line(PageNumber(3), 63, u64::MAX, &[8; LINE_BYTES]);
-    builder.push_line(PageNumber(5), 9, 0x5555_5555_5555_5555, &[9; LINE_BYTES]);
+    builder.push_cache_line(PageNumber(3), 0, 1, &[7; CACHE_LINE_BYTES]);
+    builder.push_cache_line(PageNumber(3), 63, u64::MAX, &[8; CACHE_LINE_BYTES]);
+    builder.push_cache_line(
+        PageNumber(5),
+        9,
+        0x5555_5555_5555_5555,
+        &[9; CACHE_LINE_BYTES],
+    );
     builder.finish()
 }
 

@@ -7,27 +7,27 @@ use std::fmt::Debug;
 use bytes::Bytes;
 use plurix_wire::frame::{self, FRAME_BYTES_MAX, HANDSHAKE_BYTES_MAX, HEADER_BYTES, Message};
 use plurix_wire::handshake::{ClientHello, ClientProof, Greeting, MAGIC, ServerFrame, VERSION};
-use plurix_wire::message::peer::{Acknowledgement, Introduction, ToPeer};
+use plurix_wire::message::peer::{PeerHello, PeerHelloAck, ToPeer};
 use plurix_wire::message::replication::ToServer;
 use plurix_wire::{ClusterId, PAGE_BYTES};
 use serde::de::DeserializeOwned;
 
-use crate::draw::Draw;
-use crate::mutate::{SplitMix64, bytes_of};
+use crate::generate::Generator;
+use crate::mutate::{SplitMix64, random_bytes};
 use crate::{diffs, write_set};
 
 type Seeds = Vec<(&'static str, Vec<u8>)>;
 
 /// Byte strings of at least this many bytes are sent from where they are.
-const LENT_BYTES_MIN: usize = 16;
+const ZERO_COPY_BYTES_MIN: usize = 16;
 /// So many messages are drawn to find one of each kind.
-const DRAWS: u64 = 3_000;
+const SAMPLES: u64 = 3_000;
 
 pub(crate) fn check_to_peer(bytes: &[u8]) {
     check::<ToPeer>(bytes);
     check::<ToServer>(bytes);
-    check::<Introduction>(bytes);
-    check::<Acknowledgement>(bytes);
+    check::<PeerHello>(bytes);
+    check::<PeerHelloAck>(bytes);
 }
 
 /// The first frame is checked as it comes from the wire, header and all; the others as bodies.
@@ -38,11 +38,11 @@ pub(crate) fn check_handshake(bytes: &[u8]) {
     match Greeting::decode(&framed(bytes)) {
         Ok(Greeting::Hello(hello)) => {
             assert_eq!((hello.magic, hello.version), (MAGIC, VERSION));
-            let again = Greeting::decode(&encoded(&hello));
-            assert_eq!(again, Ok(Greeting::Hello(hello)));
+            let decoded = Greeting::decode(&encoded(&hello));
+            assert_eq!(decoded, Ok(Greeting::Hello(hello)));
         }
         Ok(Greeting::OtherVersion(version)) => assert_ne!(version, VERSION),
-        Ok(Greeting::Foreign) | Err(_) => {}
+        Ok(Greeting::UnknownProtocol) | Err(_) => {}
     }
     check::<ClientHello>(bytes);
     check::<ServerFrame>(bytes);
@@ -51,25 +51,26 @@ pub(crate) fn check_handshake(bytes: &[u8]) {
 
 /// Checks the decoder of `M` on a frame with this body.
 pub(crate) fn check<M: Message + DeserializeOwned + PartialEq + Debug>(body: &[u8]) {
-    let whole = framed(body);
-    let length = frame::length(&whole, FRAME_BYTES_MAX);
-    assert_eq!(length, Ok(Some(whole.len())), "a header is read back");
-    assert!(frame::length(&whole, body.len().saturating_sub(1)).is_err() || body.is_empty());
-    let Ok(message) = frame::decode::<M>(&whole) else {
+    let full_frame = framed(body);
+    let length = frame::length(&full_frame, FRAME_BYTES_MAX);
+    assert_eq!(length, Ok(Some(full_frame.len())), "a header is read back");
+    assert!(frame::length(&full_frame, body.len().saturating_sub(1)).is_err() || body.is_empty());
+    let Ok(message) = frame::decode::<M>(&full_frame) else {
         return;
     };
     let canonical = encoded(&message);
     assert!(
-        canonical.len() <= whole.len(),
+        canonical.len() <= full_frame.len(),
         "what is encoded is the shortest form"
     );
-    let again: M = frame::decode(&canonical).expect("what was encoded can be decoded");
-    assert_eq!(again, message);
-    assert_eq!(encoded(&again), canonical);
+    let decoded: M = frame::decode(&canonical).expect("what was encoded can be decoded");
+    assert_eq!(decoded, message);
+    assert_eq!(encoded(&decoded), canonical);
     let mut out = Vec::new();
-    let lends = |bytes: &[u8]| bytes.len() >= LENT_BYTES_MIN;
-    let lent = frame::encode_lending(&message, &mut out, lends).expect("it was encoded above");
-    for piece in lent.into_iter().rev() {
+    let is_zero_copy = |bytes: &[u8]| bytes.len() >= ZERO_COPY_BYTES_MIN;
+    let borrowed =
+        frame::encode_vectored(&message, &mut out, is_zero_copy).expect("it was encoded above");
+    for piece in borrowed.into_iter().rev() {
         out.splice(piece.at..piece.at, piece.bytes.iter().copied());
     }
     assert_eq!(
@@ -97,11 +98,12 @@ pub(crate) fn seeds<M: Message + DeserializeOwned>() -> Seeds {
         Bytes::new(),
     ];
     let mut seeds = BTreeMap::new();
-    for number in 0..DRAWS {
-        let bytes = bytes_of(&mut SplitMix64::new(number), 400);
-        let mut draw = Draw::new(&bytes);
-        let mut message = M::deserialize(&mut draw).expect("all that serde reads can be drawn");
-        let kind = draw.variants.iter().take(2).copied();
+    for number in 0..SAMPLES {
+        let bytes = random_bytes(&mut SplitMix64::new(number), 400);
+        let mut generator = Generator::new(&bytes);
+        let mut message =
+            M::deserialize(&mut generator).expect("all that serde reads can be drawn");
+        let kind = generator.variants.iter().take(2).copied();
         let kind = kind.collect::<Vec<_>>().join("-");
         let mut strings = strings.iter();
         if strings.any(|bytes| message.attach(|| Ok(bytes.clone())).is_ok()) {

@@ -13,7 +13,7 @@ impl<'a> Input<'a> {
     }
 
     /// Whether no byte is left.
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
@@ -30,26 +30,26 @@ impl<'a> Input<'a> {
         self.0.arbitrary().unwrap_or_default()
     }
 
-    /// True once in `times`, and never where the bytes have ended.
-    pub(crate) fn rarely(&mut self, times: u8) -> bool {
-        self.byte() % times == times - 1
+    /// True once in `odds`, and never where the bytes have ended.
+    pub(crate) fn rarely(&mut self, odds: u8) -> bool {
+        self.byte() % odds == odds - 1
     }
 
-    /// A number near `truth`, mostly; sometimes any.
-    pub(crate) fn near(&mut self, truth: u64) -> u64 {
+    /// A number near `expected`, mostly; sometimes any.
+    pub(crate) fn near(&mut self, expected: u64) -> u64 {
         match self.byte() % 16 {
-            0..=9 => truth,
-            10 => truth.saturating_add(1),
-            11 => truth.saturating_sub(1),
-            12 => truth.saturating_sub(u64::from(self.byte())),
+            0..=9 => expected,
+            10 => expected.saturating_add(1),
+            11 => expected.saturating_sub(1),
+            12 => expected.saturating_sub(u64::from(self.byte())),
             13 => 0,
             14 => u64::MAX,
             _ => self.word(),
         }
     }
 
-    pub(crate) fn pick<T: Copy>(&mut self, of: &[T]) -> Option<T> {
-        (!of.is_empty()).then(|| of[self.below(of.len())])
+    pub(crate) fn pick<T: Copy>(&mut self, choices: &[T]) -> Option<T> {
+        (!choices.is_empty()).then(|| choices[self.below(choices.len())])
     }
 
     /// A well-formed write set in pages below `pages`.

@@ -15,20 +15,20 @@
 
 mod checkpoints;
 mod diffs;
-mod draw;
 mod frames;
+mod generate;
 #[path = "../../crates/protocol/tests/harness/mod.rs"]
 mod harness;
 mod input;
 mod leader;
-mod log;
+mod leader_state;
 mod pair;
 mod record;
 mod scenes;
-mod state;
 mod station;
 mod team;
 mod text;
+mod wal;
 mod write_set;
 
 pub mod mutate;
@@ -71,10 +71,10 @@ targets! {
     write_set: write_set::check, write_set::seeds, 4096;
     diffs: diffs::check, diffs::seeds, 4096;
     record: record::check, record::seeds, 4096;
-    identity: log::check_identity, log::identity_seeds, 256;
-    log_segment: log::check_log, log::log_seeds, 512;
+    identity: wal::check_identity, wal::identity_seeds, 256;
+    log_segment: wal::check_log, wal::log_seeds, 512;
     checkpoints: checkpoints::check, checkpoints::seeds, 512;
-    leader_state: state::check, state::seeds, 1024;
+    leader_state: leader_state::check, leader_state::seeds, 1024;
     nff: scenes::check_nff, scenes::nff_seeds, 2048;
     obj: scenes::check_obj, scenes::obj_seeds, 2048;
     address: text::check, text::seeds, 256;

@@ -4,13 +4,13 @@
 pub use plurix_apps::bank::SplitMix64;
 
 /// So many random bytes.
-pub(crate) fn bytes_of(random: &mut SplitMix64, count: usize) -> Vec<u8> {
-    (0..count).map(|_| random.draw() as u8).collect()
+pub(crate) fn random_bytes(random: &mut SplitMix64, count: usize) -> Vec<u8> {
+    (0..count).map(|_| random.next_u64() as u8).collect()
 }
 
 /// A place among so many, of which there is one at least.
 fn below(random: &mut SplitMix64, end: usize) -> usize {
-    random.below(end as u64) as usize
+    random.next_below(end as u64) as usize
 }
 
 /// An input of at most `bytes_max`: one of `seeds` with some changes, or random bytes.
@@ -19,7 +19,7 @@ pub fn input(random: &mut SplitMix64, seeds: &[Vec<u8>], bytes_max: usize) -> Ve
     if seeds.is_empty() || below(random, 4) == 0 {
         let shift = below(random, 8);
         let length = below(random, (bytes_max >> shift).max(1) + 1);
-        return bytes_of(random, length);
+        return random_bytes(random, length);
     }
     let mut bytes = seeds[below(random, seeds.len())].clone();
     for _ in 0..=below(random, 6) {
@@ -31,12 +31,12 @@ pub fn input(random: &mut SplitMix64, seeds: &[Vec<u8>], bytes_max: usize) -> Ve
 
 fn mutate(random: &mut SplitMix64, bytes: &mut Vec<u8>, seeds: &[Vec<u8>]) {
     /// Values at which encodings and limits change.
-    const EDGES: [u8; 8] = [0, 1, 0x0f, 0x7f, 0x80, 0xfe, 0xff, b'\n'];
+    const BOUNDARY_VALUES: [u8; 8] = [0, 1, 0x0f, 0x7f, 0x80, 0xfe, 0xff, b'\n'];
     let at = below(random, bytes.len() + 1);
     let end = (at + 1 + below(random, 16)).min(bytes.len());
     match below(random, 7) {
         0 if at < bytes.len() => bytes[at] ^= 1 << below(random, 8),
-        1 if at < bytes.len() => bytes[at] = EDGES[below(random, EDGES.len())],
+        1 if at < bytes.len() => bytes[at] = BOUNDARY_VALUES[below(random, BOUNDARY_VALUES.len())],
         2 => bytes.truncate(at),
         3 => drop(bytes.drain(at..end)),
         4 => {
@@ -45,7 +45,7 @@ fn mutate(random: &mut SplitMix64, bytes: &mut Vec<u8>, seeds: &[Vec<u8>]) {
         }
         5 => {
             let count = 1 + below(random, 8);
-            let more = bytes_of(random, count);
+            let more = random_bytes(random, count);
             bytes.splice(at..at, more);
         }
         _ => {

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use plurix_wire::message::Member;
-use plurix_wire::record::{self, Body, Found, HEADER_BYTES, Record, Stamp};
+use plurix_wire::wal_record::{self, Body, Decoded, HEADER_BYTES, Record, Stamp};
 use plurix_wire::{
     CommitId, CommitNumber, CommitSequence, Generation, Incarnation, StationId, Term,
 };
@@ -12,7 +12,7 @@ use crate::write_set::sample;
 
 const SEGMENT: u64 = 7;
 /// The kind of a record that is read as a commit that changes nothing, and no longer written.
-const LINE_OF_VERSION_1: u8 = 7;
+const V1_TEAM_CHECKPOINT_KIND: u8 = 7;
 
 /// The first byte says whether checksums are put right; the others are the segment.
 pub(crate) fn check(bytes: &[u8]) {
@@ -23,37 +23,37 @@ pub(crate) fn check(bytes: &[u8]) {
     let mut at = 0;
     loop {
         if mode % 2 == 1 {
-            seal(&mut segment, SEGMENT, at);
+            fix_checksum(&mut segment, SEGMENT, at);
         }
         let shared = Bytes::copy_from_slice(&segment);
-        let (record, synced, next) = match record::decode(&shared, SEGMENT, at) {
-            Ok(Found::Record {
+        let (record, synced, next) = match wal_record::decode(&shared, SEGMENT, at) {
+            Ok(Decoded::Record {
                 record,
                 synced,
                 next,
             }) => (record, synced, next),
-            Ok(Found::End) | Err(_) => return,
+            Ok(Decoded::End) | Err(_) => return,
         };
-        let length = is_sealed(&segment, SEGMENT, at).expect("a record has a valid checksum");
-        assert_eq!(next, at + length.next_multiple_of(record::ALIGN));
-        if segment[at + 8] == LINE_OF_VERSION_1 {
+        let length = verified_length(&segment, SEGMENT, at).expect("a record has a valid checksum");
+        assert_eq!(next, at + length.next_multiple_of(wal_record::ALIGN));
+        if segment[at + 8] == V1_TEAM_CHECKPOINT_KIND {
             at = next;
             continue;
         }
         assert_eq!(next - at, record.encoded_bytes());
-        let mut again = Vec::new();
-        record.encode(SEGMENT, synced, &mut again);
-        let found = record::decode(&Bytes::from(again.clone()), SEGMENT, 0);
-        let expected = Found::Record {
+        let mut encoded = Vec::new();
+        record.encode(SEGMENT, synced, &mut encoded);
+        let found = wal_record::decode(&Bytes::from(encoded.clone()), SEGMENT, 0);
+        let expected = Decoded::Record {
             record: record.clone(),
             synced,
-            next: again.len(),
+            next: encoded.len(),
         };
         assert_eq!(found, Ok(expected));
         let reserved = segment[at + 9..at + 12] != [0; 3]
             || (matches!(record.body, Body::Joined(_)) && segment[at + length - 1] > 1);
         assert!(
-            reserved || again[..length] == segment[at..at + length],
+            reserved || encoded[..length] == segment[at..at + length],
             "a record has one encoding"
         );
         at = next;
@@ -61,19 +61,19 @@ pub(crate) fn check(bytes: &[u8]) {
 }
 
 /// The length of the record at `at`, if its checksum, computed anew, is right.
-pub(crate) fn is_sealed(segment: &[u8], index: u64, at: usize) -> Option<usize> {
+pub(crate) fn verified_length(segment: &[u8], index: u64, at: usize) -> Option<usize> {
     let rest = segment.get(at..)?;
     let length = length_at(rest)?;
     (checksum(rest, index, length).to_le_bytes() == rest[4..8]).then_some(length)
 }
 
 /// Puts the checksum of the record at `at` right, if its length allows for one.
-pub(crate) fn seal(segment: &mut [u8], index: u64, at: usize) {
+pub(crate) fn fix_checksum(segment: &mut [u8], index: u64, at: usize) {
     if let Some(rest) = segment.get_mut(at..)
         && let Some(length) = length_at(rest)
     {
-        let right = checksum(rest, index, length);
-        rest[4..8].copy_from_slice(&right.to_le_bytes());
+        let expected = checksum(rest, index, length);
+        rest[4..8].copy_from_slice(&expected.to_le_bytes());
     }
 }
 
@@ -106,7 +106,7 @@ pub(crate) fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         joined,
         Body::Left(Incarnation(9)),
         Body::Generation,
-        Body::Clean,
+        Body::CleanShutdown,
     ];
     let segment = |mode: u8, bodies: &[Body]| {
         let mut records = Vec::new();

@@ -6,25 +6,25 @@ use plurix_apps::raytrace::scene::Camera;
 use plurix_apps::raytrace::{LoadError, RenderOptions, Scene, Tile, nff, obj, render_tile};
 
 /// Pixels on each side of the picture that is taken of every scene.
-const SIDE: u32 = 3;
+const IMAGE_SIDE: u32 = 3;
 /// Divides an OBJ text from the library of materials that it names.
-const DIVIDER: u8 = 0;
+const SEPARATOR: u8 = 0;
 
 pub(crate) fn check_nff(bytes: &[u8]) {
-    judge(nff::parse("a.nff", bytes), bytes);
+    check_result(nff::parse("a.nff", bytes), bytes);
 }
 
 pub(crate) fn check_obj(bytes: &[u8]) {
-    let mut texts = bytes.splitn(2, |byte| *byte == DIVIDER);
+    let mut texts = bytes.splitn(2, |byte| *byte == SEPARATOR);
     let (text, library) = (texts.next().unwrap_or_default(), texts.next());
     let open = |_: &Path| match library {
         Some(library) => Ok(library.to_vec()),
         None => Err(std::io::ErrorKind::NotFound.into()),
     };
-    judge(obj::parse(Path::new("a.obj"), text, open), bytes);
+    check_result(obj::parse(Path::new("a.obj"), text, open), bytes);
 }
 
-fn judge(parsed: Result<Scene, LoadError>, bytes: &[u8]) {
+fn check_result(parsed: Result<Scene, LoadError>, bytes: &[u8]) {
     match parsed {
         Ok(scene) => render(scene),
         Err(error) => {
@@ -32,7 +32,7 @@ fn judge(parsed: Result<Scene, LoadError>, bytes: &[u8]) {
             let line = match error {
                 LoadError::Syntax { line, .. }
                 | LoadError::Wavefront { line, .. }
-                | LoadError::Meaning { line, .. }
+                | LoadError::Invalid { line, .. }
                 | LoadError::Viewpoint { line, .. } => line,
                 _ => 1,
             };
@@ -48,8 +48,8 @@ fn judge(parsed: Result<Scene, LoadError>, bytes: &[u8]) {
 /// A scene that was accepted can be rendered, whatever it shows.
 fn render(mut scene: Scene) {
     let small = Camera {
-        width: SIDE,
-        height: SIDE,
+        width: IMAGE_SIDE,
+        height: IMAGE_SIDE,
         ..*scene.camera()
     };
     scene
@@ -58,8 +58,8 @@ fn render(mut scene: Scene) {
     let tile = Tile {
         x: 0,
         y: 0,
-        width: SIDE,
-        height: SIDE,
+        width: IMAGE_SIDE,
+        height: IMAGE_SIDE,
     };
     let pixels = render_tile(&scene.view(), tile, RenderOptions::default());
     let pixels = pixels.expect("the default options are in range");
@@ -83,9 +83,9 @@ pub(crate) fn obj_seeds() -> Vec<(&'static str, Vec<u8>)> {
     let square = "v 0 0 0\nv 1 0 0\nv 1 1 0\nv 0 1 0\n";
     let plain = format!("{square}vn 0 0 1\nf 1//1 2//1 3//1 4//1\nf -4 -3 -2\n");
     let library = "newmtl a\nKd 1 0 0\nKs 0.3 0.3 0.3\nNs 30\nillum 3\nd 0.25\nNi 1.5\n";
-    let coloured = format!("mtllib a.mtl\n{square}usemtl a\nf 1 2 3\n\0{library}");
+    let colored = format!("mtllib a.mtl\n{square}usemtl a\nf 1 2 3\n\0{library}");
     vec![
         ("plain", plain.into_bytes()),
-        ("coloured", coloured.into_bytes()),
+        ("coloured", colored.into_bytes()),
     ]
 }

@@ -4,36 +4,36 @@
 use bytes::Bytes;
 use plurix_memory::{Mechanism, View};
 use plurix_protocol::Time;
-use plurix_protocol::team::log::Log;
+use plurix_protocol::team::message_log::MessageLog;
 use plurix_protocol::team::{
-    Access, Boundary, Command, Consistency, Peer, Placement, Region, Settings,
+    Access, BarrierKind, Command, Consistency, Peer, Placement, Region, Settings,
 };
 use plurix_wire::diff::DiffsBuilder;
-use plurix_wire::message::PageRun;
+use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{
-    Arrive, Changes, Content, FromCoordinator, Grant, Home, Pages, Receipt, Received, Release,
-    SequentialMessage, Subscription, ToCoordinator, ToPeer, Want, WeakArrival, WeakMessage,
-    WeakRelease, Written,
+    Arrive, Determinant, DiffBatch, FromCoordinator, Grant, GrantContent, Home, PageRequest, Pages,
+    Release, SequentialMessage, Subscription, SyncEvent, ToCoordinator, ToPeer, WeakArrival,
+    WeakMessage, WeakRelease, WriteNotice,
 };
-use plurix_wire::message::recovery_line::{Basis, Cut, Marks};
-use plurix_wire::{CommitNumber, Interval, LINE_BYTES, PAGE_BYTES, PageNumber, Rank, SyncId};
+use plurix_wire::message::team_checkpoint::{CheckpointBarrier, CheckpointBase, SyncState};
+use plurix_wire::{CACHE_LINE_BYTES, CommitNumber, Interval, PAGE_BYTES, PageNumber, Rank, SyncId};
 
 use crate::input::Input;
 
 /// Stations of the team.
-const SIZE: u16 = 3;
+const TEAM_SIZE: u16 = 3;
 /// Pages of its two regions, a weak and a sequential one, which stand side by side, from this one on.
-const FIRST: u32 = 4;
+const FIRST_PAGE: u32 = 4;
 const PAGES: [u32; 2] = [6, 5];
 /// From one step to the next.
 const STEP_NS: u64 = 3_000;
 /// What lines add to.
-const BASIS: Basis = Basis::Changed(CommitNumber(0));
+const CHECKPOINT_BASE: CheckpointBase = CheckpointBase::Incremental(CommitNumber(0));
 /// The longest history.
 const STEPS_MAX: usize = 200;
 
 /// What is fed, and what it has asked for since.
-struct Scene<'a> {
+struct World<'a> {
     input: Input<'a>,
     peer: Peer<View>,
     /// How many there were.
@@ -43,31 +43,31 @@ struct Scene<'a> {
     /// The interval whose barrier it has come to last.
     arrived: Option<Interval>,
     /// Asked of a recovery line.
-    loads: Vec<PageRun>,
+    loads: Vec<PageRange>,
     /// The cut that is to be handed over.
-    cut: Option<Cut>,
+    checkpoint_barrier: Option<CheckpointBarrier>,
 }
 
 pub(crate) fn check(bytes: &[u8]) {
     let mut input = Input::new(bytes);
-    let rank = Rank(input.below(usize::from(SIZE)) as u16);
+    let rank = Rank(input.below(usize::from(TEAM_SIZE)) as u16);
     let settings = Settings {
         read_ahead: 4,
-        change_bytes: 100,
-        under_way: 3,
+        diff_batch_bytes: 100,
+        max_in_flight: 3,
         ..Settings::default()
     };
     let pages: u32 = PAGES.iter().sum();
-    let bytes = u64::from(FIRST + pages + 2) * PAGE_BYTES as u64;
+    let bytes = u64::from(FIRST_PAGE + pages + 2) * PAGE_BYTES as u64;
     let view = View::reserve(bytes, Some(Mechanism::Emulated)).expect("there is memory");
-    let mut peer = Peer::new(rank, SIZE, settings, view);
+    let mut peer = Peer::new(rank, TEAM_SIZE, settings, view);
     // So that it keeps the receipts that it is told, until it has no room.
-    peer.keep_log(Log::new(300));
+    peer.enable_message_log(MessageLog::new(300));
     peer.resume(0, 0..1, None);
     if input.rarely(3) {
-        peer.go_on_from(Marks::default());
+        peer.restore(SyncState::default());
     }
-    let mut first = PageNumber(FIRST);
+    let mut first = PageNumber(FIRST_PAGE);
     for (count, consistency) in PAGES.into_iter().zip(Consistency::ALL) {
         let placement = [
             Placement::FirstTouch,
@@ -75,52 +75,55 @@ pub(crate) fn check(bytes: &[u8]) {
             Placement::Cyclic(2),
         ];
         let region = Region {
-            run: PageRun::new(first, count),
+            range: PageRange::new(first, count),
             consistency: *consistency,
-            unit: 1 << input.below(3),
+            block_pages: 1 << input.below(3),
             placement: placement[input.below(3)],
         };
         assert!(peer.add_region(region), "they do not overlap");
         first.0 += count;
     }
-    let mut scene = Scene {
+    let mut world = World {
         input,
         peer,
         steps: 0,
         locked: Vec::new(),
         arrived: None,
         loads: Vec::new(),
-        cut: None,
+        checkpoint_barrier: None,
     };
     for _ in 0..STEPS_MAX {
-        if scene.input.is_over() || !scene.step() {
+        if world.input.is_empty() || !world.step() {
             break;
         }
-        while let Some(command) = scene.peer.poll() {
+        while let Some(command) = world.peer.poll() {
             match command {
-                Command::Open => {
-                    if scene.peer.open_barrier().is_err() {
+                Command::OpenBarrier => {
+                    if world.peer.open_barrier().is_err() {
                         return;
                     }
                 }
-                Command::Tell(to, _) => {
-                    assert!(to != rank && to.0 < SIZE, "it speaks with its peers");
+                Command::Send(to, _) => {
+                    assert!(to != rank && to.0 < TEAM_SIZE, "it speaks with its peers");
                 }
-                Command::Load(run) => scene.loads.push(run),
-                Command::Cut { cut, .. } => scene.cut = Some(cut),
+                Command::Load(range) => world.loads.push(range),
+                Command::Checkpoint {
+                    barrier: checkpoint_barrier,
+                    ..
+                } => world.checkpoint_barrier = Some(checkpoint_barrier),
             }
         }
     }
 }
 
-fn receipt(lock: SyncId) -> Receipt {
-    Receipt {
+fn determinant(lock: SyncId) -> Determinant {
+    Determinant {
         worker: 0,
-        received: Received::Lock(lock),
+        event: SyncEvent::Lock(lock),
     }
 }
 
-impl Scene<'_> {
+impl World<'_> {
     /// Does one thing; returns whether the team goes on.
     fn step(&mut self) -> bool {
         self.steps += 1;
@@ -130,7 +133,7 @@ impl Scene<'_> {
         if self.input.byte().is_multiple_of(3) {
             return self.compute();
         }
-        let from = (self.peer.rank().0 + 1 + self.input.below(2) as u16) % SIZE;
+        let from = (self.peer.rank().0 + 1 + self.input.below(2) as u16) % TEAM_SIZE;
         let message = self.message();
         self.peer.handle(Rank(from), message).is_ok()
     }
@@ -138,7 +141,7 @@ impl Scene<'_> {
     /// What the station's own program does, which keeps to the rules.
     fn compute(&mut self) -> bool {
         let peer = &mut self.peer;
-        let page = PageNumber(FIRST + self.input.below(11) as u32);
+        let page = PageNumber(FIRST_PAGE + self.input.below(11) as u32);
         let id = SyncId(self.input.below(2) as u32);
         let done = match self.input.below(10) {
             8 => return self.load(),
@@ -149,12 +152,12 @@ impl Scene<'_> {
             1 => peer.access(page, Access::Write).map(drop),
             2 if self.locked.is_empty() => {
                 self.arrived = Some(peer.interval());
-                let boundary = match self.input.below(3) {
-                    0 => Boundary::Within,
-                    1 => Boundary::Phase,
-                    _ => Boundary::Cut(BASIS),
+                let barrier_kind = match self.input.below(3) {
+                    0 => BarrierKind::WithinPhase,
+                    1 => BarrierKind::PhaseEnd,
+                    _ => BarrierKind::Checkpoint(CHECKPOINT_BASE),
                 };
-                peer.arrive(self.input.rarely(3).then(|| vec![1]), boundary)
+                peer.arrive(self.input.rarely(3).then(|| vec![1]), barrier_kind)
             }
             3 if !self.locked.contains(&id) => peer.acquire(id).map(|has| {
                 if has {
@@ -165,10 +168,10 @@ impl Scene<'_> {
                 Some(id) => peer.unlock(id),
                 None => Ok(()),
             },
-            5 => peer.raise(id, 1),
-            6 => peer.is_raised(id, 1).map(drop),
+            5 => peer.set_flag(id, 1),
+            6 => peer.poll_flag(id, 1).map(drop),
             _ => {
-                peer.prefetch(PageRun::new(page, 3));
+                peer.prefetch(PageRange::new(page, 3));
                 peer.add(id, 1).map(drop)
             }
         };
@@ -177,54 +180,54 @@ impl Scene<'_> {
 
     /// Pages of a recovery line come, those that were asked for or others.
     fn load(&mut self) -> bool {
-        let run = match self.loads.pop() {
-            Some(run) if !self.input.rarely(4) => run,
-            _ => PageRun::new(PageNumber(FIRST + self.input.below(11) as u32), 1),
+        let range = match self.loads.pop() {
+            Some(range) if !self.input.rarely(4) => range,
+            _ => PageRange::new(PageNumber(FIRST_PAGE + self.input.below(11) as u32), 1),
         };
         let bytes = match self.input.rarely(3) {
             true => Bytes::new(),
-            false => vec![self.input.byte(); run.count as usize * PAGE_BYTES].into(),
+            false => vec![self.input.byte(); range.count as usize * PAGE_BYTES].into(),
         };
-        self.peer.loaded(&Pages { run, bytes }).is_ok()
+        self.peer.on_pages_loaded(&Pages { range, bytes }).is_ok()
     }
 
     /// Hands over some pages of the last cut, each of which is of a region.
     fn collect(&mut self) -> bool {
-        if let Some(cut) = self.cut {
-            let most = 1 + self.input.below(4);
+        if let Some(checkpoint_barrier) = self.checkpoint_barrier {
+            let limit = 1 + self.input.below(4);
             let (pages, _) = self
                 .peer
-                .collect(cut, most)
+                .collect(checkpoint_barrier, limit)
                 .expect("there was no later one");
-            let is_shared = |page: PageNumber| (FIRST..FIRST + 11).contains(&page.0);
+            let is_shared = |page: PageNumber| (FIRST_PAGE..FIRST_PAGE + 11).contains(&page.0);
             for pages in pages {
-                assert!(pages.run.pages().all(is_shared));
-                assert_eq!(pages.bytes.len(), pages.run.count as usize * PAGE_BYTES);
+                assert!(pages.range.pages().all(is_shared));
+                assert_eq!(pages.bytes.len(), pages.range.count as usize * PAGE_BYTES);
             }
         }
         true
     }
 
-    fn run(&mut self) -> PageRun {
-        let first = u64::from(FIRST) + self.input.below(12) as u64;
+    fn range(&mut self) -> PageRange {
+        let first = u64::from(FIRST_PAGE) + self.input.below(12) as u64;
         let first = self.input.near(first) as u32;
         let count = 1 + self.input.below(4) as u64;
-        PageRun::new(PageNumber(first), self.input.near(count) as u32)
+        PageRange::new(PageNumber(first), self.input.near(count) as u32)
     }
 
-    fn runs(&mut self) -> Vec<PageRun> {
-        (0..self.input.below(3)).map(|_| self.run()).collect()
+    fn ranges(&mut self) -> Vec<PageRange> {
+        (0..self.input.below(3)).map(|_| self.range()).collect()
     }
 
     fn rank(&mut self) -> Rank {
-        let rank = self.input.below(usize::from(SIZE)) as u64;
+        let rank = self.input.below(usize::from(TEAM_SIZE)) as u64;
         Rank(self.input.near(rank) as u16)
     }
 
     fn homes(&mut self) -> Vec<Home> {
-        let home = |scene: &mut Self| Home {
-            run: scene.run(),
-            rank: scene.rank(),
+        let home = |world: &mut Self| Home {
+            range: world.range(),
+            rank: world.rank(),
         };
         (0..self.input.below(3)).map(|_| home(self)).collect()
     }
@@ -235,89 +238,96 @@ impl Scene<'_> {
     }
 
     fn counts(&mut self) -> Vec<u64> {
-        let len = self.input.near(u64::from(SIZE)).min(5);
+        let len = self.input.near(u64::from(TEAM_SIZE)).min(5);
         (0..len).map(|_| self.input.below(3) as u64).collect()
     }
 
     fn message(&mut self) -> ToPeer {
         let lock = SyncId(self.input.below(2) as u32);
         let (flag, counter, value) = (lock, lock, self.input.below(3) as u64);
-        let (interval, run, written) = (self.interval(), self.run(), self.runs());
+        let (interval, range, write_notices) = (self.interval(), self.range(), self.ranges());
         match self.input.below(27) {
-            0 => WeakMessage::Claim { interval, run }.into(),
+            0 => WeakMessage::Claim { interval, range }.into(),
             1 => WeakMessage::Claimed(self.homes()).into(),
-            2 => self.fetch(interval, run),
+            2 => self.fetch(interval, range),
             3 => ToPeer::from(WeakMessage::Pages {
                 interval,
-                pages: self.some_pages(),
+                pages: self.pages(),
             }),
-            4 => self.changes(),
-            5 => WeakMessage::Applied(value).into(),
+            4 => self.diffs(),
+            5 => WeakMessage::DiffAck(value).into(),
             6 => self.arrive(),
             7 => self.release(),
             8 => ToCoordinator::Acquire(lock).into(),
             9 => FromCoordinator::Revoke(lock).into(),
-            10 => ToCoordinator::HandBack {
+            10 => ToCoordinator::ReturnLocks {
                 locks: vec![lock],
-                written,
+                write_notices,
             }
             .into(),
             11 => FromCoordinator::Grant {
                 locks: vec![lock],
-                written,
+                write_notices,
             }
             .into(),
-            12 => ToPeer::from(ToCoordinator::Raise {
+            12 => ToPeer::from(ToCoordinator::SetFlag {
                 flag,
                 value,
-                written,
+                write_notices,
             }),
-            13 => ToPeer::from(ToCoordinator::Await { flag, least: value }),
-            14 => ToPeer::from(FromCoordinator::Raised {
+            13 => ToPeer::from(ToCoordinator::WaitFlag {
+                flag,
+                min_value: value,
+            }),
+            14 => ToPeer::from(FromCoordinator::FlagSet {
                 flag,
                 value,
-                written,
+                write_notices,
             }),
-            15 => ToCoordinator::Add {
+            15 => ToCoordinator::FetchAdd {
                 counter,
                 value,
                 worker: self.input.rarely(2).then_some(0),
             }
             .into(),
-            16 => FromCoordinator::Added(value).into(),
+            16 => FromCoordinator::FetchAddResult(value).into(),
             17 => ToPeer::Leave,
-            18 => ToPeer::from(SequentialMessage::Want(Want {
+            18 => ToPeer::from(SequentialMessage::Request(PageRequest {
                 interval,
-                asker: self.rank(),
-                run,
-                stores: self.input.rarely(2),
+                requester: self.rank(),
+                range,
+                is_write: self.input.rarely(2),
             })),
-            19 => SequentialMessage::Copies(self.some_pages()).into(),
+            19 => SequentialMessage::ReadCopies(self.pages()).into(),
             20 => ToPeer::from(SequentialMessage::Grant(Grant {
-                pages: self.some_pages(),
-                content: [Content::Untouched, Content::Kept, Content::Sent][self.input.below(3)],
-                copies: (0..value).map(|_| self.rank()).collect(),
+                pages: self.pages(),
+                content: [
+                    GrantContent::Untouched,
+                    GrantContent::Cached,
+                    GrantContent::Attached,
+                ][self.input.below(3)],
+                copyset: (0..value).map(|_| self.rank()).collect(),
             })),
-            21 => ToPeer::from(SequentialMessage::Drop {
-                run,
-                heir: self.rank(),
+            21 => ToPeer::from(SequentialMessage::Invalidate {
+                range,
+                new_owner: self.rank(),
             }),
-            22 => SequentialMessage::Dropped(run).into(),
-            23 => ToCoordinator::Note(vec![receipt(lock); value as usize]).into(),
-            24 => ToCoordinator::AwaitNoted(value as u32).into(),
-            25 => FromCoordinator::Noted(vec![receipt(lock); value as usize]).into(),
-            _ => ToPeer::GiveUp,
+            22 => SequentialMessage::InvalidateAck(range).into(),
+            23 => ToCoordinator::LogDeterminants(vec![determinant(lock); value as usize]).into(),
+            24 => ToCoordinator::AwaitDeterminants(value as u32).into(),
+            25 => FromCoordinator::Determinants(vec![determinant(lock); value as usize]).into(),
+            _ => ToPeer::Abort,
         }
     }
 
-    fn fetch(&mut self, interval: Interval, run: PageRun) -> ToPeer {
+    fn fetch(&mut self, interval: Interval, range: PageRange) -> ToPeer {
         let subscription = Subscription {
-            times: self.input.below(3) as u8,
-            after: self.input.below(3) as u8,
+            pushes: self.input.below(3) as u8,
+            delay: self.input.below(3) as u8,
         };
         let fetch = WeakMessage::Fetch {
             interval,
-            run,
+            range,
             subscription,
         };
         fetch.into()
@@ -327,72 +337,74 @@ impl Scene<'_> {
         let arrive = Arrive {
             interval: self.interval(),
             weak: WeakArrival {
-                written: self.runs(),
-                wanted: self.runs(),
-                sent: self.counts(),
+                write_notices: self.ranges(),
+                migration_requests: self.ranges(),
+                diffs_sent: self.counts(),
             },
-            brings: self.input.rarely(3).then(|| vec![1, 2]),
-            boundary: match self.input.rarely(3) {
-                true => Boundary::Cut(BASIS),
-                false => Boundary::Phase,
+            contribution: self.input.rarely(3).then(|| vec![1, 2]),
+            kind: match self.input.rarely(3) {
+                true => BarrierKind::Checkpoint(CHECKPOINT_BASE),
+                false => BarrierKind::PhaseEnd,
             },
         };
         ToCoordinator::Arrive(arrive).into()
     }
 
     /// As many bytes as there are pages, or none, which decoding has checked.
-    fn some_pages(&mut self) -> Pages {
-        let mut run = self.run();
-        run.count = run.count.min(4);
+    fn pages(&mut self) -> Pages {
+        let mut range = self.range();
+        range.count = range.count.min(4);
         let bytes = match self.input.rarely(4) {
             true => Bytes::new(),
-            false => vec![self.input.byte(); run.count as usize * PAGE_BYTES].into(),
+            false => vec![self.input.byte(); range.count as usize * PAGE_BYTES].into(),
         };
-        Pages { run, bytes }
+        Pages { range, bytes }
     }
 
-    fn changes(&mut self) -> ToPeer {
+    fn diffs(&mut self) -> ToPeer {
         let mut builder = DiffsBuilder::new();
-        let mut page = FIRST + self.input.below(11) as u32;
+        let mut page = FIRST_PAGE + self.input.below(11) as u32;
         for _ in 0..self.input.below(3) {
             let mask = self.input.word() | 1;
-            builder.push_line(
+            builder.push_cache_line(
                 PageNumber(page),
                 self.input.below(64),
                 mask,
-                &[9; LINE_BYTES],
+                &[9; CACHE_LINE_BYTES],
             );
             page += 1 + self.input.below(3) as u32;
         }
-        let changes = Changes {
+        let diffs = DiffBatch {
             interval: self.interval(),
             diffs: builder.finish(),
         };
-        WeakMessage::Changes(changes).into()
+        WeakMessage::Diffs(diffs).into()
     }
 
     fn release(&mut self) -> ToPeer {
-        let written = self
-            .runs()
+        let write_notices = self
+            .ranges()
             .into_iter()
-            .map(|run| (run, self.input.rarely(2)));
-        let written: Vec<_> = written.collect();
-        let written = written.into_iter().map(|(run, has_sole)| Written {
-            run,
-            sole: has_sole.then(|| self.rank()),
-        });
-        let written = written.collect();
+            .map(|range| (range, self.input.rarely(2)));
+        let write_notices: Vec<_> = write_notices.collect();
+        let write_notices = write_notices
+            .into_iter()
+            .map(|(range, has_sole)| WriteNotice {
+                range,
+                sole_writer: has_sole.then(|| self.rank()),
+            });
+        let write_notices = write_notices.collect();
         let release = Release {
             interval: self.interval(),
             weak: WeakRelease {
-                written,
-                moved: self.homes(),
-                expected: self.counts(),
+                write_notices,
+                migrations: self.homes(),
+                diffs_expected: self.counts(),
             },
-            brought: vec![Some(vec![1])],
-            cut: self.input.rarely(3).then_some(Cut {
+            contributions: vec![Some(vec![1])],
+            checkpoint: self.input.rarely(3).then_some(CheckpointBarrier {
                 ordinal: 1,
-                basis: BASIS,
+                base: CHECKPOINT_BASE,
             }),
         };
         FromCoordinator::Release(release).into()

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use plurix_wire::{
-    LINE_BYTES, LineMask, PAGE_BYTES, PageNumber, Sections, WriteSet, WriteSetBuilder,
+    CACHE_LINE_BYTES, CacheLineMask, PAGE_BYTES, PageNumber, Sections, WriteSet, WriteSetBuilder,
 };
 
 /// Pages and, of each, offset and value of every byte changed.
@@ -21,13 +21,13 @@ pub(crate) fn check(bytes: &[u8]) {
         .flat_map(|section| section.encoded().to_vec())
         .collect();
     assert_eq!(joined, bytes, "the sections are all of the bytes");
-    assert_eq!(Sections::of(bytes).count(), changes.len());
+    assert_eq!(Sections::new_unchecked(bytes).count(), changes.len());
     assert_eq!(set.is_empty(), changes.is_empty());
 
     let mut builder = WriteSetBuilder::new();
     for section in set.sections() {
-        for run in section.runs() {
-            builder.push(section.page(), usize::from(run.offset), run.bytes);
+        for extent in section.extents() {
+            builder.push(section.page(), usize::from(extent.offset), extent.bytes);
         }
     }
     let built = builder.finish();
@@ -37,15 +37,18 @@ pub(crate) fn check(bytes: &[u8]) {
     assert_eq!(self::changes(&built), changes);
 
     for odd in [0, 1] {
-        let part = set.restrict(|page| page.0 % 2 == odd);
-        assert_eq!(WriteSet::parse(part.as_bytes().clone()), Ok(part.clone()));
+        let filtered = set.filter_pages(|page| page.0 % 2 == odd);
+        assert_eq!(
+            WriteSet::parse(filtered.as_bytes().clone()),
+            Ok(filtered.clone())
+        );
         let mut expected = changes.clone();
         expected.retain(|page, _| page.0 % 2 == odd);
-        assert_eq!(self::changes(&part), expected);
+        assert_eq!(self::changes(&filtered), expected);
     }
     if let Some(shorter) = bytes.len().checked_sub(1) {
-        let torn = WriteSet::parse(Bytes::copy_from_slice(&bytes[..shorter]));
-        assert!(torn.is_err(), "the last byte belongs to a section");
+        let truncated = WriteSet::parse(Bytes::copy_from_slice(&bytes[..shorter]));
+        assert!(truncated.is_err(), "the last byte belongs to a section");
     }
 }
 
@@ -53,26 +56,26 @@ pub(crate) fn check(bytes: &[u8]) {
 fn changes(set: &WriteSet) -> Changes {
     let mut changes = Changes::new();
     for section in set.sections() {
-        let newest = changes.last_key_value().map(|(page, _)| *page);
+        let previous = changes.last_key_value().map(|(page, _)| *page);
         assert!(
-            newest.is_none_or(|newest| newest < section.page()),
+            previous.is_none_or(|previous| previous < section.page()),
             "pages ascend"
         );
         let page = changes.entry(section.page()).or_default();
         let (mut end, mut lines, mut payload) = (0, 0, Vec::new());
-        for run in section.runs() {
-            let at = usize::from(run.offset);
-            assert!(at >= end && !run.bytes.is_empty(), "runs ascend");
-            end = at + run.bytes.len();
+        for extent in section.extents() {
+            let at = usize::from(extent.offset);
+            assert!(at >= end && !extent.bytes.is_empty(), "runs ascend");
+            end = at + extent.bytes.len();
             assert!(end <= PAGE_BYTES, "a run stays in its page");
-            for (offset, byte) in (at..).zip(run.bytes) {
+            for (offset, byte) in (at..).zip(extent.bytes) {
                 page.insert(offset, *byte);
-                lines |= 1 << (offset / LINE_BYTES);
+                lines |= 1 << (offset / CACHE_LINE_BYTES);
             }
-            payload.extend_from_slice(run.bytes);
+            payload.extend_from_slice(extent.bytes);
         }
         assert!(!page.is_empty(), "a section changes something");
-        assert_eq!(section.lines(), LineMask(lines));
+        assert_eq!(section.cache_lines(), CacheLineMask(lines));
         assert_eq!(section.payload(), payload);
     }
     changes

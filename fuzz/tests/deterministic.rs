@@ -39,7 +39,7 @@ fn files(kind: &str, target: &Target) -> Vec<(PathBuf, Vec<u8>)> {
 }
 
 #[test]
-fn what_once_failed_and_the_corpus_pass() {
+fn regressions_and_corpus_pass() {
     limit_memory();
     for target in TARGETS {
         for kind in ["regressions", "corpus"] {
@@ -52,7 +52,7 @@ fn what_once_failed_and_the_corpus_pass() {
 }
 
 #[test]
-fn the_corpus_is_of_the_newest_format() {
+fn corpus_is_up_to_date() {
     for target in TARGETS {
         let seeds = (target.seeds)();
         let corpus = files("corpus", target);
@@ -70,14 +70,14 @@ fn the_corpus_is_of_the_newest_format() {
 }
 
 #[test]
-fn mutations_of_the_corpus_pass() {
+fn corpus_mutations_pass() {
     limit_memory();
     for (index, target) in TARGETS.iter().enumerate() {
         let seeds: Vec<Vec<u8>> = (target.seeds)().into_iter().map(|(_, seed)| seed).collect();
         for number in 0..INPUTS {
             let mut random = SplitMix64::new((index as u64) << 32 | number);
             let input = mutate::input(&mut random, &seeds, target.input_bytes_max);
-            let report = Report(target, number, &input);
+            let report = FailureReporter(target, number, &input);
             (target.check)(&input);
             drop(report);
         }
@@ -85,16 +85,16 @@ fn mutations_of_the_corpus_pass() {
 }
 
 /// Says of an input, if it panics, how to keep it.
-struct Report<'a>(&'a Target, u64, &'a [u8]);
+struct FailureReporter<'a>(&'a Target, u64, &'a [u8]);
 
-impl Drop for Report<'_> {
+impl Drop for FailureReporter<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let Self(target, number, input) = self;
             let path = std::env::temp_dir().join(format!("plurix-{}-{number}", target.name));
-            let kept = fs::write(&path, input);
+            let saved = fs::write(&path, input);
             eprintln!(
-                "input {number} of {} fails; it is in {} ({kept:?}): move it to fuzz/regressions/{}",
+                "input {number} of {} fails; it is in {} ({saved:?}): move it to fuzz/regressions/{}",
                 target.name,
                 path.display(),
                 target.name

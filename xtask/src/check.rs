@@ -6,12 +6,12 @@ use std::path::Path;
 use anyhow::{Context as _, Result, bail};
 use cargo_metadata::Metadata;
 
-use crate::shell::{command, succeed};
+use crate::shell::{command, run_checked};
 use crate::verify::{Step, verify};
-use crate::{metadata, runs};
+use crate::{metadata, runners};
 
 /// Of these the simulator is made.
-const SIMULATED: [&str; 7] = [
+const SIMULATOR_CRATES: [&str; 7] = [
     "plurix",
     "plurix-memory",
     "plurix-protocol",
@@ -26,7 +26,7 @@ const SIMULATED: [&str; 7] = [
 /// # Errors
 /// Names the step that failed.
 pub(crate) fn check(root: &Path) -> Result<()> {
-    let packages = changed(&changed_files(root)?, &metadata(root)?);
+    let packages = changed_packages(&changed_files(root)?, &metadata(root)?);
     verify(root, &[Step::Format, Step::Tidy, Step::Lints])?;
     if packages.is_empty() {
         println!("no crate has changed, so there is nothing to test");
@@ -34,15 +34,18 @@ pub(crate) fn check(root: &Path) -> Result<()> {
     }
     println!("── tests of {}", packages.join(", "));
     let mut test = command("cargo", root);
-    test.args(["test", "--quiet", "--profile", runs::EDIT])
+    test.args(["test", "--quiet", "--profile", runners::EDIT_PROFILE])
         .args(packages.iter().flat_map(|name| ["--package", name]));
-    succeed(&mut test, "a test failed")?;
+    run_checked(&mut test, "a test failed")?;
     if packages
         .iter()
-        .any(|name| SIMULATED.contains(&name.as_str()))
+        .any(|name| SIMULATOR_CRATES.contains(&name.as_str()))
     {
         println!("── simulator");
-        return runs::simulator_while_editing(root, &["--seeds".to_owned(), "50".to_owned()]);
+        return runners::simulator_with_edit_profile(
+            root,
+            &["--seeds".to_owned(), "50".to_owned()],
+        );
     }
     Ok(())
 }
@@ -62,13 +65,13 @@ fn changed_files(root: &Path) -> Result<Vec<String>> {
     let Some(tracked) = git(&["diff", "--name-only", &base])? else {
         bail!("git cannot tell what differs from {base}; is this a clone of the repository?");
     };
-    let new = git(&["ls-files", "--others", "--exclude-standard"])?.unwrap_or_default();
-    let paths = tracked.lines().chain(new.lines());
+    let untracked = git(&["ls-files", "--others", "--exclude-standard"])?.unwrap_or_default();
+    let paths = tracked.lines().chain(untracked.lines());
     Ok(paths.map(str::to_owned).collect())
 }
 
 /// The names of the packages that `files` belong to.
-fn changed(files: &[String], metadata: &Metadata) -> Vec<String> {
+fn changed_packages(files: &[String], metadata: &Metadata) -> Vec<String> {
     let root = &metadata.workspace_root;
     let is_changed = |package: &&cargo_metadata::Package| {
         let directory = package.manifest_path.parent();
@@ -89,9 +92,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_belongs_to_the_crate_around_it() {
+    fn file_maps_to_its_enclosing_package() {
         let metadata = metadata(&crate::root().unwrap()).unwrap();
-        let changed = |file: &str| changed(&[file.to_owned()], &metadata);
+        let changed = |file: &str| changed_packages(&[file.to_owned()], &metadata);
         assert_eq!(changed("crates/wire/src/lib.rs"), ["plurix-wire"]);
         assert_eq!(changed("xtask/Cargo.toml"), ["xtask"]);
         assert!(changed("README.md").is_empty());

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
 use crate::metadata;
-use crate::shell::{command, succeed};
+use crate::shell::{command, run_checked};
 
 /// How to compare.
 #[derive(Debug, Clone, clap::Args)]
@@ -63,29 +63,29 @@ const PROGRAMS: [[&str; 3]; 11] = [
 struct Run {
     time: Duration,
     /// The checksum.
-    found: String,
+    checksum: String,
     bytes: u64,
     /// How often the team went back to a recovery line,
     rollbacks: u64,
     /// and how often a phase or step ran again.
     restarts: u64,
-    deaths: usize,
+    failures: usize,
 }
 
 /// Runs them, and fails if one finds something else.
 pub(crate) fn compare(root: &Path, options: &Options) -> Result<()> {
     let mut build = command("cargo", root);
     build.args(["build", "--quiet", "--workspace", "--bin", "plurix"]);
-    succeed(&mut build, "plurix could not be built")?;
+    run_checked(&mut build, "plurix could not be built")?;
     let plurix = metadata(root)?.target_directory.join("debug/plurix");
     let directory = std::env::temp_dir().join(format!("plurix-compare-{}", std::process::id()));
     std::fs::create_dir_all(&directory)?;
-    let compared = rows(options, plurix.as_std_path(), &directory);
+    let compared = print_table(options, plurix.as_std_path(), &directory);
     std::fs::remove_dir_all(&directory)?;
     compared
 }
 
-fn rows(options: &Options, plurix: &Path, directory: &Path) -> Result<()> {
+fn print_table(options: &Options, plurix: &Path, directory: &Path) -> Result<()> {
     println!(
         "| program | model | s | MiB sent | run again | with a death, s | MiB sent | went back | run again |"
     );
@@ -96,39 +96,42 @@ fn rows(options: &Options, plurix: &Path, directory: &Path) -> Result<()> {
     };
     for [program, size, short] in PROGRAMS.into_iter().filter(|[name, ..]| is_chosen(name)) {
         let size = if options.short { short } else { size };
-        let mut found = None;
-        let is_possible = |model: &&str| !program.starts_with("raytrace") || !model.contains(' ');
-        for model in MODELS.into_iter().filter(is_possible) {
-            let line =
+        let mut first_checksum = None;
+        let is_supported = |model: &&str| !program.starts_with("raytrace") || !model.contains(' ');
+        for model in MODELS.into_iter().filter(is_supported) {
+            let command_line =
                 format!("run {program} {size} --model {model} --stations 2 --timeout 2min --json");
-            let line = line.replace("KEYS", &path(directory, "keys"));
-            let line = line.replace("IMAGE", &path(directory, "image.png"));
+            let command_line = command_line.replace("KEYS", &path(directory, "keys"));
+            let command_line = command_line.replace("IMAGE", &path(directory, "image.png"));
             let rounds = if options.short { 1 } else { options.rounds };
-            let (mut whole, mut killed) = (Vec::new(), Vec::new());
+            let (mut failure_free, mut killed) = (Vec::new(), Vec::new());
             for _ in 0..rounds {
-                let run = run(plurix, &line)?;
+                let run = run(plurix, &command_line)?;
                 let ms = (run.time.as_millis() * 2 / 5).max(1);
-                whole.push(run);
-                killed.push(self::run(plurix, &format!("{line} --kill 1@{ms}ms"))?);
+                failure_free.push(run);
+                killed.push(self::run(
+                    plurix,
+                    &format!("{command_line} --kill 1@{ms}ms"),
+                )?);
             }
-            for run in whole.iter().chain(&killed) {
-                let expected = found.get_or_insert_with(|| run.found.clone());
+            for run in failure_free.iter().chain(&killed) {
+                let expected = first_checksum.get_or_insert_with(|| run.checksum.clone());
                 ensure!(
-                    run.found == *expected,
+                    run.checksum == *expected,
                     "{program} has found {} under {model}, and {expected} before",
-                    run.found
+                    run.checksum
                 );
             }
-            let (whole, killed) = (median(whole), median(killed));
-            let died = match killed.deaths {
+            let (failure_free, killed) = (median(failure_free), median(killed));
+            let time_with_kill = match killed.failures {
                 0 => "over before".to_owned(),
                 _ => format!("{:.2}", killed.time.as_secs_f64()),
             };
             println!(
-                "| `{program} {size}` | {model} | {:.2} | {} | {} | {died} | {} | {} | {} |",
-                whole.time.as_secs_f64(),
-                mib(whole.bytes),
-                whole.restarts,
+                "| `{program} {size}` | {model} | {:.2} | {} | {} | {time_with_kill} | {} | {} | {} |",
+                failure_free.time.as_secs_f64(),
+                mib(failure_free.bytes),
+                failure_free.restarts,
                 mib(killed.bytes),
                 killed.rollbacks,
                 killed.restarts,
@@ -144,26 +147,29 @@ fn path(directory: &Path, name: &str) -> String {
     path.display().to_string()
 }
 
-fn run(plurix: &Path, line: &str) -> Result<Run> {
+fn run(plurix: &Path, command_line: &str) -> Result<Run> {
     let output = command(plurix, Path::new("."))
-        .args(line.split_whitespace())
+        .args(command_line.split_whitespace())
         .output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "plurix {line} failed: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        output.status.success(),
+        "plurix {command_line} failed: {stderr}"
+    );
     let run: Value = serde_json::from_slice(&output.stdout)?;
     ensure!(
         run["verified"] != false,
-        "plurix {line}: the result is wrong"
+        "plurix {command_line}: the result is wrong"
     );
     let fact = |name: &str| run["facts"][name].as_u64().unwrap_or(0);
-    let found = ["checksum", "sha256"].map(|name| run["facts"][name].as_str());
+    let checksums = ["checksum", "sha256"].map(|name| run["facts"][name].as_str());
     Ok(Run {
         time: Duration::from_secs_f64(run["work_s"].as_f64().context("no time")?),
-        found: found.into_iter().flatten().collect(),
+        checksum: checksums.into_iter().flatten().collect(),
         bytes: fact("bytes"),
         rollbacks: fact("team restarts"),
         restarts: fact("run again"),
-        deaths: run["deaths"].as_array().map_or(0, Vec::len),
+        failures: run["deaths"].as_array().map_or(0, Vec::len),
     })
 }
 

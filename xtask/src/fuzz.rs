@@ -10,12 +10,12 @@ use anyhow::{Context as _, Result, bail};
 use clap::Args;
 
 use crate::metadata;
-use crate::shell::{command, succeed};
+use crate::shell::{command, run_checked};
 
 /// Instruments the crates of this project, and no others.
 const WRAPPER: &str = "fuzz/instrument";
 /// An input that takes more memory or time has found something.
-const BOUNDS: [&str; 3] = ["-rss_limit_mb=1024", "-timeout=10", "-print_final_stats=1"];
+const LIMITS: [&str; 3] = ["-rss_limit_mb=1024", "-timeout=10", "-print_final_stats=1"];
 
 /// What to fuzz, and for how long.
 #[derive(Debug, Args)]
@@ -44,10 +44,10 @@ pub(crate) fn fuzz(root: &Path, options: &Options) -> Result<()> {
         return Ok(());
     }
     build(root)?;
-    let programs = metadata(root)?.target_directory.join("debug");
+    let bin_dir = metadata(root)?.target_directory.join("debug");
     for name in chosen {
         println!("── {name}");
-        run(root, programs.as_std_path(), &name, options.seconds)?;
+        run(root, bin_dir.as_std_path(), &name, options.seconds)?;
     }
     Ok(())
 }
@@ -71,12 +71,12 @@ fn targets(root: &Path) -> Result<Vec<String>> {
 
 fn has_cpp_compiler() -> bool {
     let compiler = env::var("CXX").unwrap_or_else(|_| "c++".to_owned());
-    let asked = Command::new(compiler)
+    let status = Command::new(compiler)
         .arg("--version")
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .status();
-    asked.is_ok_and(|status| status.success())
+    status.is_ok_and(|status| status.success())
 }
 
 fn build(root: &Path) -> Result<()> {
@@ -85,36 +85,36 @@ fn build(root: &Path) -> Result<()> {
         .args(["build", "--package", "plurix-fuzz", "--bins"])
         .args(["--features", "libfuzzer"])
         .env("RUSTC_WORKSPACE_WRAPPER", root.join(WRAPPER));
-    let failed = "the fuzz targets could not be built; libFuzzer needs a C++ compiler";
-    succeed(&mut build, failed)
+    let error_message = "the fuzz targets could not be built; libFuzzer needs a C++ compiler";
+    run_checked(&mut build, error_message)
 }
 
 /// What is found is kept: new inputs below target/, an input that fails as a regression.
-fn run(root: &Path, programs: &Path, name: &str, seconds: u32) -> Result<()> {
-    let found = root.join("target/fuzz").join(name);
+fn run(root: &Path, bin_dir: &Path, name: &str, seconds: u32) -> Result<()> {
+    let corpus = root.join("target/fuzz").join(name);
     let regressions = root.join("fuzz/regressions").join(name);
-    for directory in [&found, &regressions] {
+    for directory in [&corpus, &regressions] {
         fs::create_dir_all(directory)
             .with_context(|| format!("{} cannot be made", directory.display()))?;
     }
-    let mut target = command(programs.join("fuzz"), root);
+    let mut target = command(bin_dir.join("fuzz"), root);
     target
         .env("PLURIX_FUZZ_TARGET", name)
-        .args(BOUNDS)
+        .args(LIMITS)
         .arg(format!("-max_total_time={seconds}"))
         .arg(format!("-artifact_prefix={}/", regressions.display()))
-        .arg(&found)
+        .arg(&corpus)
         .arg(root.join("fuzz/corpus").join(name))
         .arg(&regressions);
-    let failed = format!(
+    let error_message = format!(
         "{name} failed; the input is in {}: give it a name that says what is wrong, and describe it in \
          fuzz/README.md",
         regressions.display()
     );
-    let passed = succeed(&mut target, &failed);
+    let result = run_checked(&mut target, &error_message);
     // Left empty, the directory would say that something was found.
     let _ = fs::remove_dir(&regressions);
-    passed
+    result
 }
 
 #[cfg(test)]

@@ -15,12 +15,12 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use crate::shell::{command, succeed};
+use crate::shell::{command, run_checked};
 
 /// What is taken from the library only if a program uses it; and what lies among its variables.
-const OBJECTS_APART: [&str; 5] = ["mark", "threads", "processes", "signals", "reading"];
+const SEPARATE_OBJECTS: [&str; 5] = ["mark", "threads", "processes", "signals", "reading"];
 /// What is part of the one object.
-const OBJECTS_WITHIN: [&str; 1] = ["files"];
+const MERGED_OBJECTS: [&str; 1] = ["files"];
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -34,31 +34,31 @@ pub(crate) struct Options {
     #[arg(long, hide = true)]
     with_workspace: bool,
     #[arg(skip)]
-    builds_command: bool,
+    builds_cli: bool,
 }
 
 impl Options {
     /// A library that checks its own assertions, in `prefix`.
-    pub(crate) fn checked(prefix: &Path) -> Self {
+    pub(crate) fn with_assertions(prefix: &Path) -> Self {
         Self {
             prefix: prefix.to_owned(),
             profile: "dev".to_owned(),
             with_workspace: true,
-            builds_command: true,
+            builds_cli: true,
         }
     }
 
     /// A fast one, and the command beside it.
-    pub(crate) fn optimised(prefix: &Path) -> Self {
+    pub(crate) fn optimized(prefix: &Path) -> Self {
         Self {
             profile: "release".to_owned(),
-            ..Self::checked(prefix)
+            ..Self::with_assertions(prefix)
         }
     }
 }
 
 /// Where cargo builds.
-pub(crate) fn target(root: &Path) -> PathBuf {
+pub(crate) fn target_dir(root: &Path) -> PathBuf {
     match std::env::var_os("CARGO_TARGET_DIR") {
         Some(target) => root.join(target),
         None => root.join("target"),
@@ -108,7 +108,7 @@ fn compile(source: &Path, work: &Path, name: &str) -> Result<PathBuf> {
 }
 
 pub(crate) fn install(root: &Path, options: &Options) -> Result<()> {
-    let target = target(root);
+    let target = target_dir(root);
     let profile = &options.profile;
     let mut build = command("cargo", root);
     build.args(["build", "--quiet", "--profile", profile]);
@@ -118,25 +118,25 @@ pub(crate) fn install(root: &Path, options: &Options) -> Result<()> {
         // Without the page server.
         build.args(["--package", "plurix-capi"]);
     }
-    if options.builds_command {
+    if options.builds_cli {
         build.args(["--bin", "plurix"]);
     }
-    succeed(&mut build, "the library for C programs could not be built")?;
-    let built = match profile.as_str() {
+    run_checked(&mut build, "the library for C programs could not be built")?;
+    let profile_dir = match profile.as_str() {
         "dev" => "debug",
         profile => profile,
     };
-    let archive = target.join(built).join("libplurix_capi.a");
+    let archive = target.join(profile_dir).join("libplurix_capi.a");
     let source = root.join("crates/capi/c");
-    let work = target.join("capi").join(built);
+    let work = target.join("capi").join(profile_dir);
     fs::create_dir_all(&work)?;
     let compile = |names: &[&str]| -> Result<Vec<PathBuf>> {
         let objects = names.iter().map(|name| compile(&source, &work, name));
         objects.collect()
     };
-    let (within, apart) = (compile(&OBJECTS_WITHIN)?, compile(&OBJECTS_APART)?);
-    let names = Names::read(&source)?;
-    let object = unite(&work, &archive, &within, &names)?;
+    let (merged, separate) = (compile(&MERGED_OBJECTS)?, compile(&SEPARATE_OBJECTS)?);
+    let symbols = Symbols::read(&source)?;
+    let object = merge_objects(&work, &archive, &merged, &symbols)?;
 
     let prefix = std::path::absolute(&options.prefix)?;
     let [include, lib, share] =
@@ -147,8 +147,8 @@ pub(crate) fn install(root: &Path, options: &Options) -> Result<()> {
         &lib.join("cmake/plurix"),
         &share,
     ] {
-        let made = fs::create_dir_all(directory);
-        made.with_context(|| format!("cannot make {}", directory.display()))?;
+        let created = fs::create_dir_all(directory);
+        created.with_context(|| format!("cannot make {}", directory.display()))?;
     }
     let library = lib.join("libplurix.a");
     // An archive that is there would keep objects that are gone.
@@ -157,7 +157,7 @@ pub(crate) fn install(root: &Path, options: &Options) -> Result<()> {
         .arg("rcs")
         .arg(&library)
         .arg(&object)
-        .args(&apart))?;
+        .args(&separate))?;
     let shared = lib.join("libplurix.so");
     run(Command::new("cc")
         .args([
@@ -168,7 +168,7 @@ pub(crate) fn install(root: &Path, options: &Options) -> Result<()> {
             "-o",
         ])
         .arg(&shared)
-        .args(client_names(&source, &work)?)
+        .args(client_linker_options(&source, &work)?)
         .arg(&archive)
         .args(["-lpthread", "-ldl", "-lm"]))?;
     fs::copy(source.join("plurix.h"), include.join("plurix.h"))?;
@@ -180,12 +180,12 @@ pub(crate) fn install(root: &Path, options: &Options) -> Result<()> {
         fs::copy(source.join(file), share.join(file))?;
     }
     fs::copy(source.join("plurix.ld"), lib.join("plurix.ld"))?;
-    fs::write(lib.join("plurix.options"), names.options())?;
+    fs::write(lib.join("plurix.options"), symbols.linker_options())?;
     fs::write(lib.join("plurix.flags"), flags(&prefix).join("\n"))?;
-    fs::write(lib.join("pkgconfig/plurix.pc"), package(&prefix))?;
+    fs::write(lib.join("pkgconfig/plurix.pc"), pkg_config(&prefix))?;
     fs::write(
         lib.join("pkgconfig/plurix-client.pc"),
-        client_package(&prefix),
+        client_pkg_config(&prefix),
     )?;
     println!(
         "installed in {0}; compile with: cc program.c $(PKG_CONFIG_PATH={0}/lib/pkgconfig pkg-config --cflags --libs plurix)",
@@ -195,16 +195,16 @@ pub(crate) fn install(root: &Path, options: &Options) -> Result<()> {
 }
 
 /// Which names of the C library programs have from us.
-struct Names {
+struct Symbols {
     /// Ours are called `__wrap_NAME`, and call the C library's own.
     wrapped: Vec<String>,
     /// The same, in objects that are taken only if they are needed.
-    apart: Vec<String>,
+    separate: Vec<String>,
     /// What names in our own object are to be called, as others have their names.
     renamed: String,
 }
 
-impl Names {
+impl Symbols {
     fn read(source: &Path) -> Result<Self> {
         let read = |name: &str| -> Result<Vec<String>> {
             let text = fs::read_to_string(source.join(name))?;
@@ -212,57 +212,66 @@ impl Names {
         };
         Ok(Self {
             wrapped: read("wrapped.txt")?,
-            apart: read("apart.txt")?,
+            separate: read("apart.txt")?,
             renamed: fs::read_to_string(source.join("renamed.txt"))?,
         })
     }
 
     /// What the linker of a program is told.
-    fn options(&self) -> String {
-        let all = self.wrapped.iter().chain(&self.apart);
+    fn linker_options(&self) -> String {
+        let all = self.wrapped.iter().chain(&self.separate);
         all.map(|name| format!("--wrap={name}\n")).collect()
     }
 
     /// Functions that are called as the C library's, and the names by which objects apart call them.
-    fn served(&self) -> impl Iterator<Item = (&str, &str)> {
+    fn aliases(&self) -> impl Iterator<Item = (&str, &str)> {
         let pairs = self.renamed.lines().filter_map(|line| line.split_once(' '));
         pairs.filter(|(_, name)| name.starts_with("plurix_"))
     }
 
     /// What becomes of names in our own object.
-    fn renamed(&self) -> String {
+    fn rename_table(&self) -> String {
         let wrapped = self
             .wrapped
             .iter()
             .filter(|name| *name != "main")
-            .chain(&self.apart);
+            .chain(&self.separate);
         let real = wrapped.map(|name| format!("{name} __real_{name}\n"));
         real.chain([self.renamed.clone()]).collect()
     }
 }
 
 /// Makes one object of all that programs have of us.
-fn unite(work: &Path, archive: &Path, within: &[PathBuf], names: &Names) -> Result<PathBuf> {
-    let interface = interface(archive)?;
-    let wrapped = names.wrapped.iter().map(|name| format!("__wrap_{name}"));
-    let whole = work.join("whole.o");
+fn merge_objects(
+    work: &Path,
+    archive: &Path,
+    merged: &[PathBuf],
+    symbols: &Symbols,
+) -> Result<PathBuf> {
+    let interface = api_symbols(archive)?;
+    let wrapped = symbols.wrapped.iter().map(|name| format!("__wrap_{name}"));
+    let combined = work.join("whole.o");
     let mut link = Command::new("ld");
-    link.args(["-r", "--gc-sections", "-o"]).arg(&whole);
-    let served = names.served().map(|(name, _)| name.to_owned());
+    link.args(["-r", "--gc-sections", "-o"]).arg(&combined);
+    let aliases = symbols.aliases().map(|(name, _)| name.to_owned());
     for name in interface
         .iter()
         .cloned()
         .chain(wrapped.clone())
-        .chain(served)
+        .chain(aliases)
     {
         link.arg(format!("--undefined={name}"));
     }
-    run(link.args(within).arg(archive))?;
-    let (renamed, kept) = (work.join("renamed.txt"), work.join("kept.txt"));
-    fs::write(&renamed, names.renamed())?;
-    let served = names.served().map(|(_, name)| name.to_owned());
-    let all: Vec<String> = interface.into_iter().chain(wrapped).chain(served).collect();
-    fs::write(&kept, all.join("\n"))?;
+    run(link.args(merged).arg(archive))?;
+    let (renamed, globals) = (work.join("renamed.txt"), work.join("kept.txt"));
+    fs::write(&renamed, symbols.rename_table())?;
+    let aliases = symbols.aliases().map(|(_, name)| name.to_owned());
+    let all: Vec<String> = interface
+        .into_iter()
+        .chain(wrapped)
+        .chain(aliases)
+        .collect();
+    fs::write(&globals, all.join("\n"))?;
     let object = work.join("plurix.o");
     run(Command::new("objcopy")
         // The standard library has a second copy of itself there, for a compiler.
@@ -272,15 +281,15 @@ fn unite(work: &Path, archive: &Path, within: &[PathBuf], names: &Names) -> Resu
             "--remove-section=.llvmcmd",
         ])
         .arg(format!("--redefine-syms={}", renamed.display()))
-        .args([&whole, &object]))?;
+        .args([&combined, &object]))?;
     run(Command::new("objcopy")
-        .arg(format!("--keep-global-symbols={}", kept.display()))
+        .arg(format!("--keep-global-symbols={}", globals.display()))
         .arg(&object))?;
     Ok(object)
 }
 
 /// The names of the library that programs call.
-fn interface(archive: &Path) -> Result<Vec<String>> {
+fn api_symbols(archive: &Path) -> Result<Vec<String>> {
     let listed = Command::new("nm")
         .args([
             "--defined-only",
@@ -304,7 +313,7 @@ fn interface(archive: &Path) -> Result<Vec<String>> {
 
 /// What the linker is told of the names in the shared library, which is for programs that join a cluster: those of its
 /// own, and no others.
-fn client_names(source: &Path, work: &Path) -> Result<Vec<String>> {
+fn client_linker_options(source: &Path, work: &Path) -> Result<Vec<String>> {
     let names = fs::read_to_string(source.join("client.txt"))?;
     let names: Vec<&str> = names.lines().collect();
     let script = work.join("client.map");
@@ -317,7 +326,7 @@ fn client_names(source: &Path, work: &Path) -> Result<Vec<String>> {
     Ok(options)
 }
 
-fn client_package(prefix: &Path) -> String {
+fn client_pkg_config(prefix: &Path) -> String {
     let prefix = prefix.display();
     format!(
         "prefix={prefix}\nlibdir=${{prefix}}/lib\nincludedir=${{prefix}}/include\n\n\
@@ -327,7 +336,7 @@ fn client_package(prefix: &Path) -> String {
     )
 }
 
-fn package(prefix: &Path) -> String {
+fn pkg_config(prefix: &Path) -> String {
     let prefix = prefix.display();
     format!(
         "prefix={prefix}\nlibdir=${{prefix}}/lib\nincludedir=${{prefix}}/include\n\n\

@@ -17,14 +17,14 @@ const PACKAGES: [&str; 2] = ["plurix-memory", "plurix"];
 /// Runs all models and prints in how many interleavings each holds.
 pub(crate) fn run(root: &Path) -> Result<()> {
     let target = metadata(root)?.target_directory.join("loom");
-    let given = std::env::var("RUSTFLAGS").unwrap_or_default();
+    let rustflags = std::env::var("RUSTFLAGS").unwrap_or_default();
     let mut command = command("cargo", root);
     command.args(["test", "--quiet", "--lib"]);
     command.args(PACKAGES.iter().flat_map(|name| ["--package", name]));
     // Each uses one processor, and says in one line what came of it.
     command.args(["--", "models::"]);
     command
-        .env("RUSTFLAGS", format!("{given} --cfg loom"))
+        .env("RUSTFLAGS", format!("{rustflags} --cfg loom"))
         .env("CARGO_TARGET_DIR", target)
         .stdout(Stdio::piped());
     let started = Instant::now();
@@ -34,7 +34,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     for line in BufReader::new(output).lines() {
         let line = line?;
         println!("{line}");
-        if let Some(count) = explored(&line) {
+        if let Some(count) = parse_interleavings(&line) {
             models += 1;
             interleavings += count;
         }
@@ -50,7 +50,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
 }
 
 /// How many interleavings a line of a model's output tells of.
-fn explored(line: &str) -> Option<u64> {
+fn parse_interleavings(line: &str) -> Option<u64> {
     let (_, count) = line.split_once(": holds in ")?;
     count.strip_suffix(" interleavings")?.parse().ok()
 }
@@ -60,13 +60,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_explored_is_read_off_the_output() {
+    fn interleaving_count_is_parsed_from_output() {
         for (line, count) in [
             ("a model: holds in 29 interleavings", Some(29)),
             (".another: holds in 1 interleavings", Some(1)),
             ("test result: ok. 5 passed", None),
         ] {
-            assert_eq!(explored(line), count, "{line}");
+            assert_eq!(parse_interleavings(line), count, "{line}");
         }
     }
 }

@@ -3,15 +3,15 @@
 
 mod c_programs;
 mod check;
-mod commands;
 mod compare;
+mod doc_commands;
 mod fuzz;
 mod install_c;
-mod licences;
+mod licenses;
 mod loom;
 mod markdown;
 mod repository;
-mod runs;
+mod runners;
 mod s3;
 mod shell;
 mod tidy;
@@ -112,8 +112,8 @@ fn run(task: Task) -> Result<()> {
             "tidy",
             &tidy::check(&Repository::read(&root)?, &metadata(&root)?),
         ),
-        Task::Licences => report("licences", &licences::check(&metadata(&root)?)),
-        Task::Commands => commands::run_all(&root, &Repository::read(&root)?),
+        Task::Licences => report("licences", &licenses::check(&metadata(&root)?)),
+        Task::Commands => doc_commands::run_all(&root, &Repository::read(&root)?),
         Task::Verify { steps } => verify::verify(&root, &steps),
         Task::Loom => loom::run(&root),
         Task::S3 => s3::run(&root),
@@ -121,11 +121,11 @@ fn run(task: Task) -> Result<()> {
         Task::InstallC(options) => install_c::install(&root, &options),
         Task::Fix => verify::fix(&root),
         Task::Fuzz(options) => fuzz::fuzz(&root, &options),
-        Task::Sim { arguments } => runs::simulator(&root, &arguments),
-        Task::Model { filter } => runs::models(&root, filter),
-        Task::Chaos { arguments } => runs::chaos(&root, &arguments),
+        Task::Sim { arguments } => runners::simulator(&root, &arguments),
+        Task::Model { filter } => runners::models(&root, filter),
+        Task::Chaos { arguments } => runners::chaos(&root, &arguments),
         Task::Compare(options) => compare::compare(&root, &options),
-        Task::Canaries { arguments } => runs::canaries(&root, &arguments),
+        Task::Canaries { arguments } => runners::mutants(&root, &arguments),
     }
 }
 

@@ -19,7 +19,7 @@ pub(crate) struct DocumentedCommand {
 
 /// Checks that every relative link leads to a file, and its fragment to a heading.
 pub(crate) fn check_links(repository: &Repository) -> Vec<Violation> {
-    let documents = || repository.below("", ".md");
+    let documents = || repository.files_under("", ".md");
     let headings: BTreeMap<&str, Vec<String>> = documents()
         .map(|(path, text)| (path, anchors(text)))
         .collect();
@@ -36,11 +36,11 @@ pub(crate) fn check_links(repository: &Repository) -> Vec<Violation> {
                 resolve(path, file)
             };
             let Some(target) = target.filter(|target| repository.exists(target)) else {
-                let what = format!("the link to {link} leads nowhere");
+                let message = format!("the link to {link} leads nowhere");
                 violations.push(Violation::new(
                     path,
                     line,
-                    what,
+                    message,
                     "link to a file that exists",
                 ));
                 continue;
@@ -49,8 +49,13 @@ pub(crate) fn check_links(repository: &Repository) -> Vec<Violation> {
             if !fragment.is_empty()
                 && anchors.is_some_and(|anchors| anchors.iter().all(|anchor| anchor != fragment))
             {
-                let what = format!("{target} has no heading #{fragment}");
-                violations.push(Violation::new(path, line, what, "link to a heading it has"));
+                let message = format!("{target} has no heading #{fragment}");
+                violations.push(Violation::new(
+                    path,
+                    line,
+                    message,
+                    "link to a heading it has",
+                ));
             }
         }
     }
@@ -61,23 +66,23 @@ pub(crate) fn check_links(repository: &Repository) -> Vec<Violation> {
 /// is a comment; one that ends in `\` goes on.
 pub(crate) fn commands(text: &str) -> Vec<DocumentedCommand> {
     let mut commands: Vec<DocumentedCommand> = Vec::new();
-    let mut goes_on = false;
-    for (line, code) in marked_lines(text) {
+    let mut continues = false;
+    for (line, code) in runnable_lines(text) {
         let part = code.trim_end_matches('\\');
         match commands.last_mut() {
-            Some(command) if goes_on => command.text.push_str(part),
+            Some(command) if continues => command.text.push_str(part),
             _ => commands.push(DocumentedCommand {
                 line,
                 text: part.to_owned(),
             }),
         }
-        goes_on = part.len() < code.len();
+        continues = part.len() < code.len();
     }
     commands
 }
 
 /// The lines of code in blocks to be run, with their numbers.
-fn marked_lines(text: &str) -> Vec<(usize, String)> {
+fn runnable_lines(text: &str) -> Vec<(usize, String)> {
     let mut lines = Vec::new();
     for node in nodes(text) {
         let Node::Code(block) = &node else { continue };
@@ -95,10 +100,10 @@ fn marked_lines(text: &str) -> Vec<(usize, String)> {
 /// All parts of a document, each before what is in it.
 fn nodes(text: &str) -> impl Iterator<Item = Node> {
     let document = markdown::to_mdast(text, &ParseOptions::gfm());
-    let mut ahead = vec![document.expect("only MDX has a syntax that can be wrong")];
+    let mut stack = vec![document.expect("only MDX has a syntax that can be wrong")];
     std::iter::from_fn(move || {
-        let node = ahead.pop()?;
-        ahead.extend(node.children().into_iter().flatten().rev().cloned());
+        let node = stack.pop()?;
+        stack.extend(node.children().into_iter().flatten().rev().cloned());
         Some(node)
     })
 }
@@ -172,7 +177,7 @@ mod tests {
     use super::*;
 
     fn broken(files: [(&str, &str); 2]) -> Vec<(String, usize)> {
-        let found = check_links(&Repository::of(files));
+        let found = check_links(&Repository::from_files(files));
         found.into_iter().map(|v| (v.path, v.line)).collect()
     }
 
@@ -185,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_leads_nowhere_is_named_with_its_line() {
+    fn broken_link_is_reported_with_its_line_number() {
         for bad in [
             "[a](gone.md)",
             "![a](gone.png)",
@@ -215,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn only_blocks_marked_to_be_run_are_commands() {
+    fn only_sh_run_blocks_yield_commands() {
         let text = "```sh\nno\n```\n\n```sh run\n# why\nfirst --a\n\nsecond \\\n  --b\n```\n\
                     \n```text\nno\n```\n\n~~~sh run\nthird\n~~~\n";
         let found = commands(text);

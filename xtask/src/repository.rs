@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 
 /// Directories that hold no source of ours.
-const SKIPPED: [&str; 2] = [".git", "target"];
+const SKIPPED_DIRS: [&str; 2] = [".git", "target"];
 
 /// The text of every file by path relative to the root, with `/` between components; binary files
 /// are listed with empty text.
@@ -26,7 +26,7 @@ impl Repository {
 
     /// A repository of the given paths and texts.
     #[cfg(test)]
-    pub(crate) fn of<const N: usize>(files: [(&str, &str); N]) -> Self {
+    pub(crate) fn from_files<const N: usize>(files: [(&str, &str); N]) -> Self {
         Self {
             files: files
                 .map(|(path, text)| (path.to_owned(), text.to_owned()))
@@ -42,7 +42,7 @@ impl Repository {
     }
 
     /// The files below directory `prefix` whose name ends in `suffix`.
-    pub(crate) fn below<'a>(
+    pub(crate) fn files_under<'a>(
         &'a self,
         prefix: &'a str,
         suffix: &'a str,
@@ -74,7 +74,7 @@ impl Repository {
             let name = entry.file_name().to_string_lossy().into_owned();
             let path = format!("{prefix}{name}");
             let kind = entry.file_type()?;
-            if kind.is_dir() && !SKIPPED.contains(&name.as_str()) {
+            if kind.is_dir() && !SKIPPED_DIRS.contains(&name.as_str()) {
                 self.read_directory(&entry.path(), &format!("{path}/"))?;
             } else if entry.path().is_file() {
                 // A link to a file counts as the file; links to directories are not followed.

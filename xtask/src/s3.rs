@@ -9,19 +9,19 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 
 use crate::metadata;
-use crate::shell::{command, succeed};
+use crate::shell::{command, run_checked};
 
 const STORE: &str = "s3s-fs";
 const VERSION: &str = "0.14.1";
 const BUCKET: &str = "copies";
 /// Both key and secret of the store.
 const KEY: &str = "for-tests";
-const STARTS_WITHIN: Duration = Duration::from_secs(20);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Ends with this.
-struct Running(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         // It may have ended by itself, which the tests have noticed.
         let _ = self.0.kill();
@@ -39,7 +39,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     install
         .arg(&tools)
         .env("CARGO_TARGET_DIR", tools.join("build"));
-    succeed(&mut install, "the object store could not be built")?;
+    run_checked(&mut install, "the object store could not be built")?;
 
     let objects = tools.join("objects");
     if objects.exists() {
@@ -51,11 +51,11 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     store.args(["--host", "127.0.0.1", "--port", &port.to_string()]);
     store.args(["--access-key", KEY, "--secret-key", KEY]);
     let store = store.arg(&objects).spawn();
-    let _store = Running(store.context("the object store could not be started")?);
+    let _store = KillOnDrop(store.context("the object store could not be started")?);
     let started = Instant::now();
     while TcpStream::connect(("127.0.0.1", port)).is_err() {
         ensure!(
-            started.elapsed() < STARTS_WITHIN,
+            started.elapsed() < STARTUP_TIMEOUT,
             "the object store does not answer"
         );
         std::thread::sleep(Duration::from_millis(20));
@@ -70,7 +70,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
             .env("PLURIX_TEST_S3", BUCKET)
             .env("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{port}"))
             .envs([("AWS_ACCESS_KEY_ID", KEY), ("AWS_SECRET_ACCESS_KEY", KEY)]);
-        succeed(&mut test, "a test failed with copies in an object store")?;
+        run_checked(&mut test, "a test failed with copies in an object store")?;
     }
     Ok(())
 }

@@ -8,8 +8,8 @@ use anyhow::{Context as _, Result};
 use clap::ValueEnum;
 
 use crate::repository::Repository;
-use crate::shell::{command, succeed};
-use crate::{licences, metadata, report, tidy};
+use crate::shell::{command, run_checked};
+use crate::{licenses, metadata, report, tidy};
 
 /// One check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -59,7 +59,7 @@ fn run(root: &Path, step: Step) -> Result<()> {
             "tidy",
             &tidy::check(&Repository::read(root)?, &metadata(root)?),
         ),
-        Step::Licences => report("licences", &licences::check(&metadata(root)?)),
+        Step::Licences => report("licences", &licenses::check(&metadata(root)?)),
         Step::Lints => cargo(root, "clippy --workspace --all-targets -- -D warnings"),
         Step::Tests => cargo(root, "test --workspace"),
         Step::Docs => cargo(root, "doc --workspace --no-deps --document-private-items"),
@@ -70,5 +70,5 @@ fn cargo(root: &Path, arguments: &str) -> Result<()> {
     let mut cargo = command("cargo", root);
     cargo.args(arguments.split(' '));
     cargo.env("RUSTDOCFLAGS", "-D warnings");
-    succeed(&mut cargo, &format!("cargo {arguments} failed"))
+    run_checked(&mut cargo, &format!("cargo {arguments} failed"))
 }

@@ -10,7 +10,7 @@ pub(crate) struct Violation {
     /// Line in that file, from 1.
     pub(crate) line: usize,
     /// What is wrong.
-    pub(crate) what: String,
+    pub(crate) message: String,
     /// What to do.
     pub(crate) remedy: String,
 }
@@ -20,13 +20,13 @@ impl Violation {
     pub(crate) fn new(
         path: &str,
         line: usize,
-        what: impl Into<String>,
+        message: impl Into<String>,
         remedy: impl Into<String>,
     ) -> Self {
         Self {
             path: path.to_owned(),
             line,
-            what: what.into(),
+            message: message.into(),
             remedy: remedy.into(),
         }
     }
@@ -37,7 +37,7 @@ impl fmt::Display for Violation {
         write!(
             f,
             "{}:{}: {}; {}",
-            self.path, self.line, self.what, self.remedy
+            self.path, self.line, self.message, self.remedy
         )
     }
 }

@@ -72,7 +72,7 @@ impl Report {
     }
 
     /// The beginning of most: the checksum of a right result, as people compare it.
-    pub(crate) fn of(checksum: u64) -> Self {
+    pub(crate) fn with_checksum(checksum: u64) -> Self {
         Self::default().with("checksum", format!("{checksum:016x}"))
     }
 
@@ -86,53 +86,53 @@ impl Report {
 
 /// An option is out of its range.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{option} {found} is out of range; give {range}")]
-pub struct BadOption {
+#[error("{option} {value} is out of range; give {expected}")]
+pub struct InvalidOption {
     /// As the command line calls it.
     pub option: &'static str,
     /// What was asked for.
-    pub found: String,
+    pub value: String,
     /// What would do.
-    pub range: String,
+    pub expected: String,
 }
 
-impl BadOption {
-    pub(crate) fn new(option: &'static str, found: impl Display, range: impl Display) -> Self {
+impl InvalidOption {
+    pub(crate) fn new(option: &'static str, value: impl Display, expected: impl Display) -> Self {
         Self {
             option,
-            found: found.to_string(),
-            range: range.to_string(),
+            value: value.to_string(),
+            expected: expected.to_string(),
         }
     }
 
     /// Refuses what is outside of `range`.
-    pub(crate) fn check<T: PartialOrd + Display>(
+    pub(crate) fn check_range<T: PartialOrd + Display>(
         option: &'static str,
-        found: T,
+        value: T,
         range: RangeInclusive<T>,
     ) -> Result<(), Self> {
-        if range.contains(&found) {
+        if range.contains(&value) {
             return Ok(());
         }
-        let (least, most) = range.into_inner();
-        Err(Self::new(option, found, format_args!("{least} to {most}")))
+        let (min, max) = range.into_inner();
+        Err(Self::new(option, value, format_args!("{min} to {max}")))
     }
 }
 
 /// Options of which some are impossible.
-pub trait Possible: Copy {
+pub trait Validate: Copy {
     /// Refuses what is impossible.
-    fn check(&self) -> Result<(), BadOption>;
+    fn validate(&self) -> Result<(), InvalidOption>;
 }
 
 /// The options of a run that was found possible.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Checked<O>(O);
+pub struct Validated<O>(O);
 
-impl<O: Possible> Checked<O> {
+impl<O: Validate> Validated<O> {
     /// Checks `options`.
-    pub fn new(options: O) -> Result<Self, BadOption> {
-        options.check().map(|()| Self(options))
+    pub fn new(options: O) -> Result<Self, InvalidOption> {
+        options.validate().map(|()| Self(options))
     }
 
     /// The options that the run was made with.
@@ -167,13 +167,13 @@ pub enum AppError {
     Scene(#[from] raytrace::SceneError),
     /// An option is out of its range.
     #[error(transparent)]
-    Option(#[from] BadOption),
+    Option(#[from] InvalidOption),
     /// The heap holds a run with other input or options.
     #[error(
         "the heap holds a run of {app} with other input or options; start it as it was started \
          then to continue it, or use a new directory"
     )]
-    OtherRun {
+    RunMismatch {
         /// The application.
         app: &'static str,
     },
@@ -182,7 +182,7 @@ pub enum AppError {
         "the heap holds a job that differs from this command in {0}; repeat the original command \
          to resume it, or use a new --dir"
     )]
-    OtherJob(String),
+    JobMismatch(String),
     /// The result was asked for too early.
     #[error("{app} is not finished; wait until its activities are done")]
     Unfinished {

@@ -6,9 +6,9 @@ use plurix::Station;
 
 use crate::app::{App, AppError};
 use crate::team::app::TeamApp;
-use crate::team::{self, OnTeam, Places, TeamArguments};
+use crate::team::{self, Placement, TeamAppArgs, TeamArguments};
 use crate::{
-    bank, barnes, fft, jacobi, lu, matmul, program, radix, raytrace, replay, sor, sort, tsp, water,
+    bank, barnes, fft, jacobi, job, lu, matmul, radix, raytrace, replay, sor, sort, tsp, water,
     wordcount,
 };
 
@@ -22,29 +22,29 @@ pub enum AppCommand {
     /// Move money between accounts while auditors watch that none appears or vanishes
     Bank(bank::Options),
     /// Compute a hot plate by Jacobi's method, on a team: workers share the edges of their rows
-    Jacobi(OnTeam<jacobi::JacobiOptions>),
+    Jacobi(TeamAppArgs<jacobi::JacobiOptions>),
     /// Compute a hot plate by red-black over-relaxation, on a team
-    Sor(OnTeam<sor::SorOptions>),
+    Sor(TeamAppArgs<sor::SorOptions>),
     /// Multiply matrices, on a team: all workers read one of the factors
-    Matmul(OnTeam<matmul::MatmulOptions>),
+    Matmul(TeamAppArgs<matmul::MatmulOptions>),
     /// Find the shortest round trip, on a team: workers take their work from under a lock
-    Tsp(OnTeam<tsp::TspOptions>),
+    Tsp(TeamAppArgs<tsp::TspOptions>),
     /// Sort the numbers of a file, on a team: every worker has some for every other
     Sort(sort::Options),
     /// Factor a matrix by blocks, on a team
-    Lu(OnTeam<lu::LuOptions>),
+    Lu(TeamAppArgs<lu::LuOptions>),
     /// Transform numbers by Fourier's method, on a team: everybody sends a part to everybody, three times
-    Fft(OnTeam<fft::FftOptions>),
+    Fft(TeamAppArgs<fft::FftOptions>),
     /// Sort numbers digit by digit, on a team: they are written all over the memory
-    Radix(OnTeam<radix::RadixOptions>),
+    Radix(TeamAppArgs<radix::RadixOptions>),
     /// Move stars by their gravity, on a team: workers read a common tree
-    Barnes(OnTeam<barnes::BarnesOptions>),
+    Barnes(TeamAppArgs<barnes::BarnesOptions>),
     /// Move molecules of water, on a team: workers add up forces under locks
-    Water(OnTeam<water::WaterOptions>),
+    Water(TeamAppArgs<water::WaterOptions>),
     /// Do again what the workers of another program did to memory and to each other, on a team
     Replay(replay::Options),
     /// Run an executable that is linked with Plurix; to name its path is enough
-    Program(program::Options),
+    Program(job::Options),
 }
 
 impl AppCommand {
@@ -91,7 +91,7 @@ impl AppCommand {
 
     /// Whether its stations are a team, which takes recovery lines.
     #[must_use]
-    pub fn is_for_teams(&self) -> bool {
+    pub fn uses_team(&self) -> bool {
         match self {
             Self::Raytrace(options) => options.model.is_some(),
             Self::Wordcount(_) | Self::Bank(_) => false,
@@ -101,16 +101,16 @@ impl AppCommand {
 
     /// Lets the application work for so long, unless the user has named an amount of work. One
     /// whose input is its work ends when that is done.
-    pub fn work_for(&mut self, time: Duration) {
+    pub fn set_default_duration(&mut self, duration: Duration) {
         if let Self::Bank(options) = self
             && options.transfers.is_none()
         {
-            options.seconds.get_or_insert(time);
+            options.seconds.get_or_insert(duration);
         }
     }
 
     /// The application for these places, after everything was checked that can be without a heap.
-    pub fn into_app(self, places: Places) -> Result<Box<dyn App>, AppError> {
+    pub fn into_app(self, placement: Placement) -> Result<Box<dyn App>, AppError> {
         Ok(match self {
             Self::Raytrace(options) => {
                 let model = options.model;
@@ -122,22 +122,22 @@ impl AppCommand {
                     model,
                     ..TeamArguments::default()
                 };
-                Box::new(TeamApp::new(raytrace.on_team(), arguments, places)?)
+                Box::new(TeamApp::new(raytrace.team_program(), arguments, placement)?)
             }
             Self::Wordcount(options) => Box::new(wordcount::Wordcount::new(options)?),
-            Self::Bank(options) => Box::new(bank::BankRun::new(options)?),
-            Self::Jacobi(options) => Box::new(options.app(places)?),
-            Self::Sor(options) => Box::new(options.app(places)?),
-            Self::Matmul(options) => Box::new(options.app(places)?),
-            Self::Tsp(options) => Box::new(options.app(places)?),
-            Self::Sort(options) => Box::new(sort::new(options, places)?),
-            Self::Lu(options) => Box::new(options.app(places)?),
-            Self::Fft(options) => Box::new(options.app(places)?),
-            Self::Radix(options) => Box::new(options.app(places)?),
-            Self::Barnes(options) => Box::new(options.app(places)?),
-            Self::Water(options) => Box::new(options.app(places)?),
-            Self::Replay(options) => Box::new(replay::new(&options, places)?),
-            Self::Program(options) => Box::new(program::Guest::new(&options, places)?),
+            Self::Bank(options) => Box::new(bank::BankApp::new(options)?),
+            Self::Jacobi(options) => Box::new(options.into_app(placement)?),
+            Self::Sor(options) => Box::new(options.into_app(placement)?),
+            Self::Matmul(options) => Box::new(options.into_app(placement)?),
+            Self::Tsp(options) => Box::new(options.into_app(placement)?),
+            Self::Sort(options) => Box::new(sort::new(options, placement)?),
+            Self::Lu(options) => Box::new(options.into_app(placement)?),
+            Self::Fft(options) => Box::new(options.into_app(placement)?),
+            Self::Radix(options) => Box::new(options.into_app(placement)?),
+            Self::Barnes(options) => Box::new(options.into_app(placement)?),
+            Self::Water(options) => Box::new(options.into_app(placement)?),
+            Self::Replay(options) => Box::new(replay::new(&options, placement)?),
+            Self::Program(options) => Box::new(job::JobApp::new(&options, placement)?),
         })
     }
 }
@@ -148,7 +148,7 @@ pub fn register_all(station: &mut Station) {
     raytrace::register(station);
     wordcount::register(station);
     bank::register(station);
-    team::app::register::<raytrace::TeamPicture>(station);
+    team::app::register::<raytrace::TeamRaytrace>(station);
     team::app::register::<jacobi::Jacobi>(station);
     team::app::register::<sor::Sor>(station);
     team::app::register::<matmul::Matmul>(station);
@@ -170,14 +170,14 @@ mod tests {
 
     /// A parser that embeds the applications.
     #[derive(Debug, Parser)]
-    struct Line {
+    struct TestCli {
         #[command(subcommand)]
         app: AppCommand,
     }
 
     #[test]
-    fn the_commands_are_well_formed_and_named() {
-        let command = Line::command();
+    fn subcommands_are_valid_and_match_names() {
+        let command = TestCli::command();
         command.clone().debug_assert();
         let about = command.get_about().map(ToString::to_string);
         assert_eq!(
@@ -197,10 +197,10 @@ mod tests {
     }
 
     #[test]
-    fn defaults_are_those_of_the_command_line() {
+    fn default_options_match_cli_defaults() {
         let parse = |line: &str| {
             let words = ["plurix"].into_iter().chain(line.split_whitespace());
-            Line::try_parse_from(words).expect(line).app
+            TestCli::try_parse_from(words).expect(line).app
         };
         for (line, options) in [
             (
@@ -212,23 +212,23 @@ mod tests {
                 AppCommand::Wordcount(wordcount::Options::new(vec!["x".into()])),
             ),
             ("bank", AppCommand::Bank(bank::Options::default())),
-            ("jacobi", AppCommand::Jacobi(OnTeam::default())),
-            ("sor", AppCommand::Sor(OnTeam::default())),
-            ("matmul", AppCommand::Matmul(OnTeam::default())),
-            ("tsp", AppCommand::Tsp(OnTeam::default())),
+            ("jacobi", AppCommand::Jacobi(TeamAppArgs::default())),
+            ("sor", AppCommand::Sor(TeamAppArgs::default())),
+            ("matmul", AppCommand::Matmul(TeamAppArgs::default())),
+            ("tsp", AppCommand::Tsp(TeamAppArgs::default())),
             ("sort x", AppCommand::Sort(sort::Options::new("x"))),
-            ("lu", AppCommand::Lu(OnTeam::default())),
-            ("fft", AppCommand::Fft(OnTeam::default())),
-            ("radix", AppCommand::Radix(OnTeam::default())),
-            ("barnes", AppCommand::Barnes(OnTeam::default())),
-            ("water", AppCommand::Water(OnTeam::default())),
+            ("lu", AppCommand::Lu(TeamAppArgs::default())),
+            ("fft", AppCommand::Fft(TeamAppArgs::default())),
+            ("radix", AppCommand::Radix(TeamAppArgs::default())),
+            ("barnes", AppCommand::Barnes(TeamAppArgs::default())),
+            ("water", AppCommand::Water(TeamAppArgs::default())),
         ] {
             assert_eq!(parse(line), options);
         }
     }
 
     #[test]
-    fn only_who_has_named_no_work_works_for_a_time() {
+    fn default_duration_applies_only_without_explicit_limit() {
         let seconds = Duration::from_secs(3);
         for (line, expected) in [
             ("bank", Some(seconds)),
@@ -236,8 +236,8 @@ mod tests {
             ("bank --transfers 10", None),
         ] {
             let words = ["plurix"].into_iter().chain(line.split_whitespace());
-            let mut app = Line::try_parse_from(words).expect(line).app;
-            app.work_for(seconds);
+            let mut app = TestCli::try_parse_from(words).expect(line).app;
+            app.set_default_duration(seconds);
             let AppCommand::Bank(options) = app else {
                 panic!("{line}")
             };
@@ -245,12 +245,12 @@ mod tests {
         }
         for line in ["bank --seconds 0", "bank --transfers 1 --seconds 2"] {
             let words = ["plurix"].into_iter().chain(line.split_whitespace());
-            assert!(Line::try_parse_from(words).is_err(), "{line}");
+            assert!(TestCli::try_parse_from(words).is_err(), "{line}");
         }
     }
 
     #[test]
-    fn impossible_options_are_refused_before_anything_starts() {
+    fn invalid_options_are_rejected_before_startup() {
         for line in [
             "raytrace --out x.png --size 6",
             "raytrace --out x.png --samples 0",
@@ -277,9 +277,9 @@ mod tests {
             "sort /dev/null --out /nonexistent/sorted",
         ] {
             let words = ["plurix"].into_iter().chain(line.split_whitespace());
-            let app = Line::try_parse_from(words).expect(line).app;
+            let app = TestCli::try_parse_from(words).expect(line).app;
             let name = app.name();
-            assert!(app.into_app(Places::new(2)).is_err(), "{line}");
+            assert!(app.into_app(Placement::new(2)).is_err(), "{line}");
             assert!(line.starts_with(name));
         }
     }

@@ -16,7 +16,7 @@ use flate2::CrcReader;
 use plurix_programs::Submission;
 use serde::{Deserialize, Serialize};
 
-use crate::run::fingerprint;
+use crate::run_record::fingerprint;
 
 /// Larger files are compared by size and modification time instead of by contents.
 const CHECKSUM_BYTES_MAX: u64 = 256 << 20;
@@ -38,7 +38,7 @@ pub(crate) struct Inputs {
 }
 
 impl Inputs {
-    pub(crate) fn of(submission: &Submission, executable: &[u8]) -> Self {
+    pub(crate) fn collect(submission: &Submission, executable: &[u8]) -> Self {
         let Submission {
             workers,
             models,
@@ -113,8 +113,8 @@ impl Inputs {
     }
 }
 
-fn digest<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> String {
-    format!("{:02x?}", &fingerprint(pieces)[..8])
+fn digest<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> String {
+    format!("{:02x?}", &fingerprint(chunks)[..8])
 }
 
 /// The checksum and modification time of a regular file.

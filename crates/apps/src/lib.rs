@@ -18,7 +18,7 @@
 //!
 //! Ten more programs are for teams, whose workers share plain memory and meet at barriers. Their file
 //! `team.rs` is the algorithm, a [`Program`](plurix::team::Program) that calls the same pure half; and
-//! [`OptionProgram`](team::OptionProgram) makes an application of it, with the reference that it is compared
+//! [`SyntheticProgram`](team::SyntheticProgram) makes an application of it, with the reference that it is compared
 //! with, the same by the threads of one process.
 //! As an application, each station runs one activity, which is one station of the team: if it dies,
 //! another one takes the activity, and the team goes back to its newest recovery line.
@@ -41,30 +41,30 @@
 //! mathematical library but the square root, which IEEE 754 defines exactly.
 
 pub mod app;
+mod atomic_file;
 pub mod bank;
 pub mod barnes;
 mod command;
 pub mod fft;
-mod input;
+pub mod heat_grid;
 pub mod jacobi;
+pub mod job;
 mod job_inputs;
 mod local;
 pub mod lu;
 pub mod matmul;
-mod output;
-pub mod plate;
-pub mod program;
 pub mod radix;
 pub mod raytrace;
 pub mod replay;
-mod run;
+mod run_record;
 pub mod sor;
 pub mod sort;
+mod stdin;
 pub mod team;
 pub mod tsp;
 pub mod water;
 pub mod wordcount;
 
-pub use app::{App, AppError, BadOption, Progress, Report};
+pub use app::{App, AppError, InvalidOption, Progress, Report};
 pub use command::{AppCommand, register_all};
 pub use local::run_local;

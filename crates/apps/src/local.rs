@@ -11,7 +11,7 @@ use crate::app::{App, AppError, Progress, Report};
 use crate::command::register_all;
 
 /// The coordinator looks this often how far the program is.
-const LOOK_PERIOD: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs `app` on a new cluster of `stations` workers, to its end.
 pub fn run_local(app: &mut dyn App, stations: usize) -> Result<Report, AppError> {
@@ -30,16 +30,16 @@ pub fn run_local(app: &mut dyn App, stations: usize) -> Result<Report, AppError>
                 scope.spawn(|| station.serve(|_| Ok(done.load(Ordering::Relaxed))))
             })
             .collect();
-        let watched = loop {
+        let outcome = loop {
             match app.progress(&mut coordinator) {
                 Ok(progress) if !progress.is_finished() => {}
-                ended => break ended,
+                result => break result,
             }
             // Without workers there is no progress; why they ended is told below.
             if workers.iter().all(|worker| worker.is_finished()) {
                 break Ok(Progress::default());
             }
-            thread::sleep(LOOK_PERIOD);
+            thread::sleep(POLL_INTERVAL);
         };
         done.store(true, Ordering::Relaxed);
         for worker in workers {
@@ -47,7 +47,7 @@ pub fn run_local(app: &mut dyn App, stations: usize) -> Result<Report, AppError>
                 .join()
                 .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         }
-        watched.map(drop)
+        outcome.map(drop)
     })?;
     app.finish(&mut coordinator)
 }

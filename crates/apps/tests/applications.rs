@@ -10,14 +10,14 @@ use std::thread;
 use std::time::Duration;
 
 use plurix::{Cluster, ErrorKind, Station};
-use plurix_apps::bank::{self, BankRun};
+use plurix_apps::bank::{self, BankApp};
 use plurix_apps::raytrace::{self, Raytrace};
 use plurix_apps::wordcount::{self, Wordcount};
 use plurix_apps::{App, AppError, Report, register_all, run_local};
 
 /// Runs `app` on `stations` workers, the first of which dies, in whatever it is doing, when a
 /// quarter is done. Another one takes its place.
-fn run_with_death(app: &mut dyn App, stations: usize) -> Report {
+fn run_with_failure(app: &mut dyn App, stations: usize) -> Report {
     let cluster = Cluster::local(0).unwrap();
     let mut coordinator = cluster.join().unwrap();
     app.setup(&mut coordinator).unwrap();
@@ -30,14 +30,14 @@ fn run_with_death(app: &mut dyn App, stations: usize) -> Report {
     };
     thread::scope(|scope| {
         let victim = join();
-        let death = victim.interrupt_handle();
+        let interrupt = victim.interrupt_handle();
         let victim = scope.spawn(move || work(victim));
         for _ in 1..stations {
             let station = join();
             scope.spawn(move || work(station).unwrap());
         }
         wait_for(app, &mut coordinator, 4);
-        death.interrupt();
+        interrupt.interrupt();
         let error = victim.join().unwrap().unwrap_err();
         assert!(matches!(
             error.kind(),
@@ -53,24 +53,28 @@ fn run_with_death(app: &mut dyn App, stations: usize) -> Report {
 
 /// Runs what `make` makes on one, two and three stations, of which one dies, or none. All must be right, and
 /// stand the `check`.
-fn run_in_all_ways<A: App>(make: impl Fn() -> A, mut check: impl FnMut(&Report)) {
-    for (stations, dies) in (1..=3).flat_map(|stations| [(stations, false), (stations, true)]) {
-        let run = if dies { run_with_death } else { run_whole };
+fn run_all_configurations<A: App>(make: impl Fn() -> A, mut check: impl FnMut(&Report)) {
+    for (stations, fails) in (1..=3).flat_map(|stations| [(stations, false), (stations, true)]) {
+        let run = if fails {
+            run_with_failure
+        } else {
+            run_without_failure
+        };
         let report = run(&mut make(), stations);
         assert_ne!(report.verified, Some(false), "{report:?}");
         check(&report);
     }
 }
 
-fn run_whole(app: &mut dyn App, stations: usize) -> Report {
+fn run_without_failure(app: &mut dyn App, stations: usize) -> Report {
     run_local(app, stations).unwrap()
 }
 
-/// Waits until the `part`-th part of the work is done.
-fn wait_for(app: &mut dyn App, coordinator: &mut Station, part: u64) {
+/// Waits until the `divisor`-th part of the work is done.
+fn wait_for(app: &mut dyn App, coordinator: &mut Station, divisor: u64) {
     loop {
         let progress = app.progress(coordinator).unwrap();
-        if progress.done * part >= progress.total {
+        if progress.done * divisor >= progress.total {
             return;
         }
         thread::sleep(Duration::from_millis(1));
@@ -84,7 +88,7 @@ fn fact(report: &Report, name: &str) -> serde_json::Value {
         .clone()
 }
 
-fn picture(out: PathBuf) -> Raytrace {
+fn raytracer(out: PathBuf) -> Raytrace {
     let options = raytrace::Options {
         size: 2,
         width: Some(200),
@@ -96,12 +100,12 @@ fn picture(out: PathBuf) -> Raytrace {
 }
 
 #[test]
-fn a_picture_is_the_same_whoever_renders_it_and_whoever_dies() {
+fn image_is_independent_of_stations_and_failures() {
     let directory = tempfile::tempdir().unwrap();
     let out = directory.path().join("picture.png");
     let mut files = Vec::new();
-    run_in_all_ways(
-        || picture(out.clone()),
+    run_all_configurations(
+        || raytracer(out.clone()),
         |report| {
             assert_eq!(fact(report, "pixels"), 200 * 150);
             files.push(std::fs::read(&out).unwrap());
@@ -111,7 +115,7 @@ fn a_picture_is_the_same_whoever_renders_it_and_whoever_dies() {
 }
 
 #[test]
-fn money_neither_appears_nor_vanishes() {
+fn bank_preserves_total_balance() {
     let options = bank::Options {
         accounts: 20,
         tellers: 5,
@@ -119,8 +123,8 @@ fn money_neither_appears_nor_vanishes() {
         seconds: None,
         amount_max: 600,
     };
-    run_in_all_ways(
-        || BankRun::new(options.clone()).unwrap(),
+    run_all_configurations(
+        || BankApp::new(options.clone()).unwrap(),
         |report| {
             assert_eq!(fact(report, "transfers"), 5 * 1500);
             assert_eq!(fact(report, "sum"), 20 * 1000);
@@ -129,12 +133,12 @@ fn money_neither_appears_nor_vanishes() {
 }
 
 #[test]
-fn a_bank_with_a_closing_time_closes() {
+fn time_limited_bank_terminates() {
     let options = bank::Options {
         seconds: Some(Duration::from_millis(100)),
         ..bank::Options::default()
     };
-    let report = run_local(&mut BankRun::new(options).unwrap(), 2).unwrap();
+    let report = run_local(&mut BankApp::new(options).unwrap(), 2).unwrap();
     assert_ne!(report.verified, Some(false), "{report:?}");
     assert!(fact(&report, "transfers").as_u64() > Some(0));
     assert_eq!(fact(&report, "sum"), 1000 * 1000);
@@ -144,14 +148,14 @@ fn a_bank_with_a_closing_time_closes() {
 fn pipeline(files: &[PathBuf]) -> Option<Vec<u8>> {
     let script = r#"set -o pipefail
         cat "$@" | tr -s '[:space:]' '\n' | sed '/^$/d' | sort | uniq -c"#;
-    let answer = Command::new("bash")
+    let output = Command::new("bash")
         .args(["-c", script, "bash"])
         .args(files)
         .env("LC_ALL", "C")
         .stderr(Stdio::null())
         .output()
         .ok()?;
-    answer.status.success().then_some(answer.stdout)
+    output.status.success().then_some(output.stdout)
 }
 
 /// Three texts: the sources of this crate, words of many lengths, and nothing.
@@ -177,7 +181,7 @@ fn texts(directory: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn words_are_counted_as_the_shell_counts_them() {
+fn word_count_matches_shell_pipeline() {
     let directory = tempfile::tempdir().unwrap();
     let files = texts(directory.path());
     let out = directory.path().join("out");
@@ -186,29 +190,29 @@ fn words_are_counted_as_the_shell_counts_them() {
         chunk_bytes: 4096,
         ..wordcount::Options::new(files.clone())
     };
-    let mut answers = Vec::new();
-    run_in_all_ways(
+    let mut outputs = Vec::new();
+    run_all_configurations(
         || Wordcount::new(options.clone()).unwrap(),
-        |_| answers.push(std::fs::read(&out).unwrap()),
+        |_| outputs.push(std::fs::read(&out).unwrap()),
     );
-    assert!(answers.iter().all(|answer| *answer == answers[0]));
+    assert!(outputs.iter().all(|result| *result == outputs[0]));
     if let Some(expected) = pipeline(&files) {
-        assert!(answers[0] == expected, "the shell says something else");
+        assert!(outputs[0] == expected, "the shell says something else");
     }
 }
 
 #[test]
-fn a_run_is_continued_and_another_one_is_refused() {
+fn same_run_resumes_and_different_run_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let out = directory.path().join("picture.png");
     let mut cluster = Cluster::local(1).unwrap();
     let station = &mut cluster.stations()[0];
     register_all(station);
-    picture(out.clone()).setup(station).unwrap();
+    raytracer(out.clone()).setup(station).unwrap();
     for _ in 0..10 {
-        assert!(station.run_activity().unwrap());
+        assert!(station.run_next_task().unwrap());
     }
-    let mut successor = picture(out.clone());
+    let mut successor = raytracer(out.clone());
     assert!(matches!(
         successor.finish(station),
         Err(AppError::Unfinished { .. })
@@ -224,5 +228,5 @@ fn a_run_is_continued_and_another_one_is_refused() {
         ..raytrace::Options::new(out)
     };
     let other = Raytrace::new(options).unwrap().setup(station);
-    assert!(matches!(other, Err(AppError::OtherRun { .. })));
+    assert!(matches!(other, Err(AppError::RunMismatch { .. })));
 }

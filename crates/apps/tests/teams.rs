@@ -5,7 +5,7 @@
 
 use plurix::Plain;
 use plurix::team::Consistency;
-use plurix_apps::app::{Checked, Possible};
+use plurix_apps::app::{Validate, Validated};
 use plurix_apps::barnes::BarnesOptions;
 use plurix_apps::fft::FftOptions;
 use plurix_apps::jacobi::JacobiOptions;
@@ -14,7 +14,7 @@ use plurix_apps::matmul::MatmulOptions;
 use plurix_apps::radix::RadixOptions;
 use plurix_apps::sor::SorOptions;
 use plurix_apps::sort::{self, Sort};
-use plurix_apps::team::{OnTeam, OptionProgram, Places, TeamArguments};
+use plurix_apps::team::{Placement, SyntheticProgram, TeamAppArgs, TeamArguments};
 use plurix_apps::tsp::TspOptions;
 use plurix_apps::water::WaterOptions;
 use plurix_apps::{AppCommand, AppError, Report, raytrace, run_local};
@@ -32,28 +32,28 @@ fn check(checksum: &serde_json::Value, app: impl Fn(TeamArguments) -> AppCommand
             ..arguments(workers)
         };
         let report = run(stations, app(arguments));
-        let found = fact(&report, "checksum");
-        assert_eq!(found, *checksum, "{stations} x {workers}, {model}");
+        let actual = fact(&report, "checksum");
+        assert_eq!(actual, *checksum, "{stations} x {workers}, {model}");
         assert_eq!(fact(&report, "workers"), stations * u32::from(workers));
         assert_eq!(report.verified, Some(true), "{report:?}");
     }
 }
 
 /// Runs a program on each team; all must find what one thread finds.
-fn check_program<O>(app: fn(OnTeam<O>) -> AppCommand, program: O)
+fn check_program<O>(app: fn(TeamAppArgs<O>) -> AppCommand, program: O)
 where
-    O: Possible + Plain + clap::Args,
-    Checked<O>: OptionProgram,
+    O: Validate + Plain + clap::Args,
+    Validated<O>: SyntheticProgram,
 {
-    let alone = Checked::new(program).unwrap();
-    let expected = alone.report(&alone.serial());
+    let reference = Validated::new(program).unwrap();
+    let expected = reference.report(&reference.serial());
     check(&fact(&expected, "checksum"), |team| {
-        app(OnTeam { program, team })
+        app(TeamAppArgs { program, team })
     });
 }
 
 fn run(stations: u32, app: AppCommand) -> Report {
-    let mut app = app.into_app(Places::new(stations)).unwrap();
+    let mut app = app.into_app(Placement::new(stations)).unwrap();
     run_local(&mut *app, stations as usize).unwrap()
 }
 
@@ -71,7 +71,7 @@ fn fact(report: &Report, name: &str) -> serde_json::Value {
 }
 
 #[test]
-fn any_team_finds_what_one_alone_finds() {
+fn team_results_match_serial_results() {
     // Rows that fill no pages, more workers than rows, and none of all that.
     for (side, iterations) in [(3, 4), (67, 20), (128, 7), (9, 0)] {
         check_program(AppCommand::Jacobi, JacobiOptions { side, iterations });
@@ -92,7 +92,7 @@ fn any_team_finds_what_one_alone_finds() {
 }
 
 #[test]
-fn any_team_finds_what_one_alone_finds_in_the_programs_of_splash() {
+fn splash_team_results_match_serial_results() {
     let seed = 3;
     for (side, block) in [(4, 4), (96, 8)] {
         check_program(AppCommand::Lu, LuOptions { side, block, seed });
@@ -128,7 +128,7 @@ fn any_team_finds_what_one_alone_finds_in_the_programs_of_splash() {
 }
 
 #[test]
-fn a_file_is_sorted_the_same_by_any_team() {
+fn sort_output_is_independent_of_team() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name);
     for keys in [0, 1, 7, 1000, 150_001] {
@@ -138,7 +138,7 @@ fn a_file_is_sorted_the_same_by_any_team() {
         let mut sorted = vec![0; sort.keys()];
         sort.read(0, &mut sorted).unwrap();
         sorted.sort_unstable();
-        let expected = sort.by_threads(1).unwrap().checksum();
+        let expected = sort.run_on_threads(1).unwrap().checksum();
         check(&format!("{expected:016x}").into(), |team| {
             let _ = std::fs::remove_file(&out);
             AppCommand::Sort(sort::Options {
@@ -147,16 +147,16 @@ fn a_file_is_sorted_the_same_by_any_team() {
                 ..sort::Options::new(&input)
             })
         });
-        let mut found = vec![0; sort.keys()];
-        Sort::new(&out).unwrap().read(0, &mut found).unwrap();
-        assert!(found == sorted, "{keys} keys");
+        let mut actual = vec![0; sort.keys()];
+        Sort::new(&out).unwrap().read(0, &mut actual).unwrap();
+        assert!(actual == sorted, "{keys} keys");
     }
 }
 
 #[test]
-fn a_picture_is_the_same_by_any_team() {
+fn team_image_matches_task_based_image() {
     let directory = tempfile::tempdir().unwrap();
-    let picture = |name: &str, model| {
+    let render = |name: &str, model| {
         let out = directory.path().join(name);
         let options = raytrace::Options {
             size: 1,
@@ -169,14 +169,14 @@ fn a_picture_is_the_same_by_any_team() {
         let report = run(2, AppCommand::Raytrace(options));
         (fact(&report, "sha256"), std::fs::read(out).unwrap())
     };
-    let expected = picture("activities", None);
+    let expected = render("activities", None);
     for model in Consistency::ALL {
-        assert!(picture("team", Some(*model)) == expected, "{model}");
+        assert!(render("team", Some(*model)) == expected, "{model}");
     }
 }
 
 #[test]
-fn a_file_of_random_keys_is_made_where_none_is() {
+fn missing_sort_input_is_generated() {
     let directory = tempfile::tempdir().unwrap();
     let options = || sort::Options {
         generate: Some(5000),
@@ -190,7 +190,7 @@ fn a_file_of_random_keys_is_made_where_none_is() {
 }
 
 #[test]
-fn without_verification_nothing_is_computed_twice() {
+fn no_verify_skips_serial_run() {
     let team = TeamArguments {
         no_verify: true,
         ..arguments(1)
@@ -199,7 +199,7 @@ fn without_verification_nothing_is_computed_twice() {
         side: 20,
         iterations: 3,
     };
-    let report = run(1, AppCommand::Jacobi(OnTeam { program, team }));
+    let report = run(1, AppCommand::Jacobi(TeamAppArgs { program, team }));
     assert_eq!(report.verified, None);
     assert!(
         report
@@ -210,10 +210,10 @@ fn without_verification_nothing_is_computed_twice() {
 }
 
 #[test]
-fn a_team_of_too_many_stations_is_refused() {
+fn invalid_station_count_is_rejected() {
     for stations in [0, 65, 1000] {
-        let app = AppCommand::Jacobi(OnTeam::default());
-        let refused = app.into_app(Places::new(stations));
-        assert!(matches!(refused, Err(AppError::Input(_))), "{stations}");
+        let app = AppCommand::Jacobi(TeamAppArgs::default());
+        let result = app.into_app(Placement::new(stations));
+        assert!(matches!(result, Err(AppError::Input(_))), "{stations}");
     }
 }

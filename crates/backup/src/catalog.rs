@@ -4,37 +4,39 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use plurix_store::{Description, ImageCopy};
+use plurix_store::{CheckpointDescriptor, CheckpointFileRef};
 
 use crate::BackupError;
 use crate::objects::Target;
 use crate::timeline::Timeline;
 
-pub(crate) const IMAGES: &str = "images";
-pub(crate) const CHECKPOINTS: &str = "checkpoints";
+pub(crate) const FILES_FOLDER: &str = "images";
+pub(crate) const DESCRIPTIONS_FOLDER: &str = "checkpoints";
 
 /// Orders the backups of one timeline: generation, term and checkpoint number.
 pub(crate) type Position = [u64; 3];
 
-pub(crate) fn position(description: &Description) -> Position {
-    let (generation, term) = description.used();
+pub(crate) fn position(description: &CheckpointDescriptor) -> Position {
+    let (generation, term) = description.newest_generation_and_term();
     let id = description.checkpoint().id.0;
     [generation.0.into(), term.0, id.into()]
 }
 
 /// The fields in the name of a description. They remain known if its contents are damaged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Name {
+pub(crate) struct BackupName {
     pub(crate) timeline: Timeline,
     pub(crate) position: Position,
     /// The highest timeline number in the location when the description was uploaded.
     pub(crate) highest_seen: u64,
 }
 
-impl Name {
+impl BackupName {
     /// Returns `None` for an object that Plurix did not write.
     pub(crate) fn parse(object: &str) -> Option<Self> {
-        let fields = object.strip_prefix(CHECKPOINTS)?.strip_prefix('/')?;
+        let fields = object
+            .strip_prefix(DESCRIPTIONS_FOLDER)?
+            .strip_prefix('/')?;
         let fields: Vec<_> = fields.split('-').collect();
         let (timeline, position, highest_seen) = match fields[..] {
             [generation, term, id] => (Timeline::LEGACY, [generation, term, id], 0),
@@ -53,39 +55,39 @@ impl Name {
             position: [generation?, term?, id?],
             highest_seen,
         };
-        (name.object() == object).then_some(name)
+        (name.object_name() == object).then_some(name)
     }
 
-    pub(crate) fn object(&self) -> String {
+    pub(crate) fn object_name(&self) -> String {
         let [generation, term, checkpoint] = self.position;
         let position = format!("{generation:010}-{term:010}-{checkpoint:010}");
         if self.timeline == Timeline::LEGACY {
-            return format!("{CHECKPOINTS}/{position}");
+            return format!("{DESCRIPTIONS_FOLDER}/{position}");
         }
         let (Timeline { number, id }, seen) = (self.timeline, self.highest_seen);
-        format!("{CHECKPOINTS}/t{number:06}-{id:016x}-{position}-{seen:06}")
+        format!("{DESCRIPTIONS_FOLDER}/t{number:06}-{id:016x}-{position}-{seen:06}")
     }
 }
 
 /// Timelines share no images, so retention in one cannot damage another.
-pub(crate) fn image_prefix(timeline: Timeline) -> String {
+pub(crate) fn file_prefix(timeline: Timeline) -> String {
     if timeline == Timeline::LEGACY {
-        return format!("{IMAGES}/");
+        return format!("{FILES_FOLDER}/");
     }
-    format!("{IMAGES}/t{:016x}-", timeline.id)
+    format!("{FILES_FOLDER}/t{:016x}-", timeline.id)
 }
 
-pub(crate) fn image_name(timeline: Timeline, image: &ImageCopy) -> String {
-    let prefix = image_prefix(timeline);
-    format!("{prefix}{:010}-{:08x}", image.id.0, image.checksum)
+pub(crate) fn file_object_name(timeline: Timeline, file: &CheckpointFileRef) -> String {
+    let prefix = file_prefix(timeline);
+    format!("{prefix}{:010}-{:08x}", file.id.0, file.checksum)
 }
 
 /// One backed-up checkpoint.
 #[derive(Debug, Clone)]
 pub struct Backup {
-    pub(crate) name: Name,
+    pub(crate) name: BackupName,
     /// The checkpoint and its images, or `None` if the description is unreadable.
-    pub description: Option<Description>,
+    pub description: Option<CheckpointDescriptor>,
     /// Why the backup cannot be restored; empty if no problem was found.
     pub problems: Vec<String>,
 }
@@ -105,23 +107,24 @@ impl Backup {
 }
 
 /// Lists the names of all descriptions, oldest first, with their lengths in bytes.
-pub(crate) fn names(target: &Target) -> Result<BTreeMap<Name, u64>, BackupError> {
-    let objects = target.list(CHECKPOINTS)?.into_iter();
-    let names = objects.filter_map(|(object, bytes)| Some((Name::parse(&object)?, bytes)));
+pub(crate) fn list_names(target: &Target) -> Result<BTreeMap<BackupName, u64>, BackupError> {
+    let objects = target.list(DESCRIPTIONS_FOLDER)?.into_iter();
+    let names = objects.filter_map(|(object, bytes)| Some((BackupName::parse(&object)?, bytes)));
     Ok(names.collect())
 }
 
 /// Downloads one description. Returns `None` if it no longer exists.
-pub(crate) fn read(target: &Target, name: Name) -> Result<Option<Backup>, BackupError> {
+pub(crate) fn read(target: &Target, name: BackupName) -> Result<Option<Backup>, BackupError> {
     let mut bytes = Vec::new();
-    match target.objects.get(&name.object(), &mut bytes) {
+    match target.objects.get(&name.object_name(), &mut bytes) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        read => read.map_err(|error| target.failed(error))?,
+        read => read.map_err(|error| target.wrap_error(error))?,
     }
-    let (description, problems) = match Description::decode(&bytes, Path::new(&name.object())) {
-        Ok(description) => (Some(description), Vec::new()),
-        Err(error) => (None, vec![error.to_string()]),
-    };
+    let (description, problems) =
+        match CheckpointDescriptor::decode(&bytes, Path::new(&name.object_name())) {
+            Ok(description) => (Some(description), Vec::new()),
+            Err(error) => (None, vec![error.to_string()]),
+        };
     Ok(Some(Backup {
         name,
         description,
@@ -132,15 +135,19 @@ pub(crate) fn read(target: &Target, name: Name) -> Result<Option<Backup>, Backup
 /// Lists all backups, oldest first, and checks that their images exist with the right lengths.
 pub(crate) fn list(target: &Target) -> Result<Vec<Backup>, BackupError> {
     let mut backups = Vec::new();
-    for name in names(target)?.into_keys() {
+    for name in list_names(target)?.into_keys() {
         backups.extend(read(target, name)?);
     }
     // Images are uploaded before their description, so they must be listed after it.
-    let images = target.list(IMAGES)?;
+    let files = target.list(FILES_FOLDER)?;
     for backup in &mut backups {
-        for image in backup.description.iter().flat_map(Description::images) {
-            let (name, expected) = (image_name(backup.name.timeline, &image), image.bytes);
-            backup.problems.extend(match images.get(&name) {
+        for file in backup
+            .description
+            .iter()
+            .flat_map(CheckpointDescriptor::files)
+        {
+            let (name, expected) = (file_object_name(backup.name.timeline, &file), file.bytes);
+            backup.problems.extend(match files.get(&name) {
                 None => Some(format!("{name} is missing")),
                 Some(&bytes) => (bytes != expected)
                     .then(|| format!("{name} is damaged: it has {bytes} of {expected} bytes")),
@@ -154,7 +161,7 @@ pub(crate) fn list(target: &Target) -> Result<Vec<Backup>, BackupError> {
 /// Drops backups that only look broken because a running page server expired them meanwhile.
 pub(crate) fn drop_expired(target: &Target, backups: &mut Vec<Backup>) -> Result<(), BackupError> {
     if backups.iter().any(|backup| !backup.problems.is_empty()) {
-        let names = names(target)?;
+        let names = list_names(target)?;
         backups.retain(|backup| backup.problems.is_empty() || names.contains_key(&backup.name));
     }
     Ok(())

@@ -21,14 +21,16 @@ pub enum BackupError {
         source: io::Error,
     },
     /// The place is another heap's.
-    #[error("{location} holds copies of cluster {found}; choose another place for those of {own}")]
+    #[error(
+        "{location} holds copies of cluster {found}; choose another place for those of {expected}"
+    )]
     OtherCluster {
         /// Which.
         location: Location,
         /// Whose copies are there.
         found: ClusterId,
         /// Whose were to be there.
-        own: ClusterId,
+        expected: ClusterId,
     },
     /// A local directory cannot be read or written.
     #[error("{}: {source}", path.display())]

@@ -11,10 +11,10 @@
 //! written behind them: what is described is there. Each data directory writes to its own
 //! [`Timeline`], so a restored heap never replaces or expires the backups of another.
 //!
-//! The page server knows nothing of it: a [`Copier`] looks at its directory, as `plurix checkpoint list` does.
+//! The page server knows nothing of it: a [`BackupAgent`] looks at its directory, as `plurix checkpoint list` does.
 
+mod agent;
 mod catalog;
-mod copier;
 mod error;
 mod location;
 mod objects;
@@ -22,9 +22,9 @@ mod restore;
 mod timeline;
 mod uploader;
 
+pub use agent::{BackupAgent, BackupEvent, BackupOptions};
 pub use catalog::Backup;
-pub use copier::{Copier, CopierOptions, Notice};
 pub use error::BackupError;
-pub use location::{BadLocation, Location};
+pub use location::{Location, ParseLocationError};
 pub use restore::Backups;
 pub use timeline::{Selection, Timeline, TimelineChoice};

@@ -22,13 +22,13 @@ pub enum Location {
 /// A text that names no such place.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("'{0}' is no place for copies; give a path, file:///PATH, or s3://BUCKET/PREFIX")]
-pub struct BadLocation(String);
+pub struct ParseLocationError(String);
 
 impl FromStr for Location {
-    type Err = BadLocation;
+    type Err = ParseLocationError;
 
-    fn from_str(text: &str) -> Result<Self, BadLocation> {
-        let bad = || BadLocation(text.to_owned());
+    fn from_str(text: &str) -> Result<Self, ParseLocationError> {
+        let bad = || ParseLocationError(text.to_owned());
         match text.split_once("://") {
             None if text.is_empty() => Err(bad()),
             None => Ok(Self::Directory(text.into())),
@@ -37,8 +37,8 @@ impl FromStr for Location {
                 let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
                 let prefix = prefix.trim_matches('/').to_owned();
                 let bucket = bucket.to_owned();
-                let is_named = !bucket.is_empty();
-                is_named
+                let has_bucket = !bucket.is_empty();
+                has_bucket
                     .then_some(Self::S3 { bucket, prefix })
                     .ok_or_else(bad)
             }
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_named_by_paths_and_urls() {
+    fn parses_paths_and_urls() {
         let s3 = |bucket: &str, prefix: &str| Location::S3 {
             bucket: bucket.to_owned(),
             prefix: prefix.to_owned(),

@@ -6,9 +6,11 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use plurix_store::{Description, ImageCopy, Imported, Progress, RealDisk, import_copies};
+use plurix_store::{
+    CheckpointDescriptor, CheckpointFileRef, Imported, Progress, RealDisk, import_files,
+};
 
-use crate::catalog::{self, image_name};
+use crate::catalog::{self, file_object_name};
 use crate::objects::Target;
 use crate::{Backup, BackupError, Location, Selection};
 
@@ -49,10 +51,10 @@ impl Backups {
                 continue;
             };
             backup.problems.clear();
-            for image in description.images() {
-                let name = image_name(backup.name.timeline, &image);
+            for file in description.files() {
+                let name = file_object_name(backup.name.timeline, &file);
                 if !verdicts.contains_key(&name) {
-                    let verdict = self.verify_image(description, &image, &name)?;
+                    let verdict = self.verify_file(description, &file, &name)?;
                     verdicts.insert(name.clone(), verdict);
                 }
                 backup.problems.extend(verdicts[&name].clone());
@@ -67,10 +69,10 @@ impl Backups {
     }
 
     /// Returns the problem with one image, if it has one.
-    fn verify_image(
+    fn verify_file(
         &self,
-        description: &Description,
-        image: &ImageCopy,
+        description: &CheckpointDescriptor,
+        file: &CheckpointFileRef,
         name: &str,
     ) -> Result<Option<String>, BackupError> {
         let local = |source| BackupError::Local {
@@ -79,15 +81,15 @@ impl Backups {
         };
         let scratch = tempfile::tempdir().map_err(local)?;
         let mut download =
-            |_: &ImageCopy, to: &Path| self.0.objects.get(name, &mut File::create(to)?);
-        match description.verify_image(image, scratch.path(), &mut download) {
+            |_: &CheckpointFileRef, to: &Path| self.0.objects.get(name, &mut File::create(to)?);
+        match description.verify_file(file, scratch.path(), &mut download) {
             Ok(Ok(())) => Ok(None),
             Ok(Err(damage)) => Ok(Some(format!("{name} is damaged: {damage}"))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 Ok(Some(format!("{name} is missing")))
             }
             Err(error) if error.kind() == io::ErrorKind::StorageFull => Err(local(error)),
-            Err(error) => Err(self.0.failed(error)),
+            Err(error) => Err(self.0.wrap_error(error)),
         }
     }
 
@@ -110,15 +112,15 @@ impl Backups {
                 problems: backup.problems.join("; "),
             });
         };
-        let mut download = |image: &ImageCopy, to: &Path| {
-            let name = image_name(backup.timeline(), image);
+        let mut download = |file: &CheckpointFileRef, to: &Path| {
+            let name = file_object_name(backup.timeline(), file);
             let downloaded = self.0.objects.get(&name, &mut File::create(to)?);
             let location = &self.0.location;
             downloaded
                 .map_err(|error| io::Error::new(error.kind(), format!("from {location}: {error}")))
         };
         let disk = &mut RealDisk::new(dir);
-        let imported = import_copies(description, disk, segment_bytes, &mut download, progress);
+        let imported = import_files(description, disk, segment_bytes, &mut download, progress);
         Ok(imported?)
     }
 }

@@ -14,7 +14,7 @@ use std::str::FromStr;
 
 use plurix_store::TIMELINE_FILE;
 
-use crate::catalog::Name;
+use crate::catalog::BackupName;
 use crate::{Backup, BackupError};
 
 /// The sequence of backups that one data directory has written.
@@ -88,17 +88,20 @@ impl Selection {
             return Err(self.no_match(backups));
         };
         let timeline = newest.timeline();
-        let is_rival = |other: &&Backup| match self.checkpoint {
+        let is_conflicting = |other: &&Backup| match self.checkpoint {
             // A restored directory uploads the checkpoint that it was restored from again.
             Some(_) => taken_at_ms(other).is_none() || taken_at_ms(other) != taken_at_ms(newest),
             None => other.name.highest_seen >= timeline.number,
         };
         let others = matching.iter().copied();
         let others = others.filter(|other| other.timeline() != timeline);
-        let mut rivals: BTreeSet<_> = others.filter(is_rival).map(Backup::timeline).collect();
-        if !rivals.is_empty() {
-            rivals.insert(timeline);
-            let timelines = rivals.into_iter().collect();
+        let mut conflicting: BTreeSet<_> = others
+            .filter(is_conflicting)
+            .map(Backup::timeline)
+            .collect();
+        if !conflicting.is_empty() {
+            conflicting.insert(timeline);
+            let timelines = conflicting.into_iter().collect();
             return Err(match self.checkpoint {
                 Some(checkpoint) => BackupError::AmbiguousCheckpoint {
                     checkpoint,
@@ -146,7 +149,7 @@ fn taken_at_ms(backup: &Backup) -> Option<u64> {
 }
 
 /// The highest timeline number among `names`, or 0.
-pub(crate) fn highest<'a>(names: impl IntoIterator<Item = &'a Name>) -> u64 {
+pub(crate) fn highest_number<'a>(names: impl IntoIterator<Item = &'a BackupName>) -> u64 {
     let numbers = names.into_iter().map(|name| name.timeline.number);
     numbers.max().unwrap_or_default()
 }

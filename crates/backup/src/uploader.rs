@@ -6,48 +6,50 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 
-use plurix_store::{Description, Inspection, RealDisk};
+use plurix_store::{CheckpointDescriptor, Inspector, RealDisk};
 
-use crate::catalog::{self, IMAGES, Name, Position, image_name, image_prefix, position};
+use crate::catalog::{
+    self, BackupName, FILES_FOLDER, Position, file_object_name, file_prefix, position,
+};
 use crate::objects::Target;
 use crate::timeline::{self, Timeline};
-use crate::{BackupError, CopierOptions, Notice};
+use crate::{BackupError, BackupEvent, BackupOptions};
 
 /// The state that outlives a round.
 pub(crate) struct Uploader {
     target: Target,
     timeline: Timeline,
     /// The retained backups of this timeline, remembered so that they can be uploaded again.
-    retained: BTreeMap<Position, Description>,
+    retained: BTreeMap<Position, CheckpointDescriptor>,
 }
 
 /// The objects of this timeline that the location holds, with their lengths in bytes.
 struct Listing {
-    descriptions: BTreeMap<Name, u64>,
-    images: BTreeMap<String, u64>,
+    descriptions: BTreeMap<BackupName, u64>,
+    files: BTreeMap<String, u64>,
     highest_timeline: u64,
 }
 
 impl Uploader {
     /// Finds the timeline of the data directory in the location, or starts a new one.
     pub(crate) fn start(
-        options: &CopierOptions,
+        options: &BackupOptions,
         target: Target,
-        newest: &Description,
+        newest: &CheckpointDescriptor,
     ) -> Result<Self, BackupError> {
         let local = |source| local_error(options, source);
         let stored_id = timeline::load_id(&options.dir).map_err(local)?;
-        let names = catalog::names(&target)?;
+        let names = catalog::list_names(&target)?;
         let mut own = Vec::new();
         for &name in names.keys() {
             let backup = catalog::read(&target, name)?;
             let description = backup.and_then(|backup| backup.description);
-            let found = description.as_ref().map(Description::cluster);
+            let found = description.as_ref().map(CheckpointDescriptor::cluster);
             if let Some(found) = found.filter(|found| *found != newest.cluster()) {
                 return Err(BackupError::OtherCluster {
                     location: options.location.clone(),
                     found,
-                    own: newest.cluster(),
+                    expected: newest.cluster(),
                 });
             }
             if Some(name.timeline.id) == stored_id {
@@ -57,8 +59,9 @@ impl Uploader {
         // A directory that was reset to a file system snapshot still has its timeline id, but is
         // behind its own backups or contradicts them.
         let has_forked = own.iter().any(|(name, description)| {
-            let differs =
-                |it: &Description| it.checkpoint().taken_at_ms != newest.checkpoint().taken_at_ms;
+            let differs = |it: &CheckpointDescriptor| {
+                it.checkpoint().taken_at_ms != newest.checkpoint().taken_at_ms
+            };
             name.position > position(newest)
                 || name.position == position(newest) && description.as_ref().is_some_and(differs)
         });
@@ -68,7 +71,7 @@ impl Uploader {
         let timeline = match own.last() {
             Some((name, _)) => name.timeline,
             None => Timeline {
-                number: timeline::highest(names.keys()).saturating_add(1),
+                number: timeline::highest_number(names.keys()).saturating_add(1),
                 id: match stored_id {
                     Some(id) if !has_forked => id,
                     _ => timeline::create_id(&options.dir).map_err(local)?,
@@ -80,7 +83,7 @@ impl Uploader {
             match description {
                 Some(description) => drop(retained.insert(name.position, description)),
                 // This round replaces the unreadable description.
-                None if name.position == position(newest) => target.remove(&name.object())?,
+                None if name.position == position(newest) => target.remove(&name.object_name())?,
                 None => {}
             }
         }
@@ -92,10 +95,10 @@ impl Uploader {
     }
 
     /// Backs up the newest checkpoint, repairs the retained backups, and expires the others.
-    pub(crate) fn round(
+    pub(crate) fn run_round(
         &mut self,
-        options: &CopierOptions,
-        notify: &mut dyn FnMut(Notice),
+        options: &BackupOptions,
+        notify: &mut dyn FnMut(BackupEvent),
     ) -> Result<(), BackupError> {
         let mut listing = self.list()?;
         notify(self.newest_complete(&listing));
@@ -103,7 +106,7 @@ impl Uploader {
         let missing: BTreeSet<_> = missing.flat_map(|it| self.missing(it, &listing)).collect();
 
         // Inspected after the listing, which may be slow: the page server prunes checkpoints.
-        let local = Inspection::open(&RealDisk::new(&options.dir))?;
+        let local = Inspector::open(&RealDisk::new(&options.dir))?;
         let newest = local.describe(None)?;
         let uploaded = self.retained.get(&position(&newest)).cloned();
         let is_new = uploaded.is_none();
@@ -119,33 +122,34 @@ impl Uploader {
         let still_missing: BTreeSet<_> = still_missing.collect();
         let repaired = missing.difference(&still_missing).count() as u64;
         if repaired > 0 {
-            notify(Notice::Repaired(repaired));
+            notify(BackupEvent::Repaired(repaired));
         }
-        let lost = self.retained.values();
-        let lost = lost.filter(|it| !self.missing(it, &listing).is_empty());
-        notify(Notice::Incomplete(lost.count() as u64));
+        let incomplete = self.retained.values();
+        let incomplete = incomplete.filter(|it| !self.missing(it, &listing).is_empty());
+        notify(BackupEvent::Incomplete(incomplete.count() as u64));
         self.expire(options.keep.max(1), &listing)
     }
 
     fn list(&self) -> Result<Listing, BackupError> {
-        let mut descriptions = catalog::names(&self.target)?;
-        let highest_timeline = timeline::highest(descriptions.keys()).max(self.timeline.number);
+        let mut descriptions = catalog::list_names(&self.target)?;
+        let highest_timeline =
+            timeline::highest_number(descriptions.keys()).max(self.timeline.number);
         descriptions.retain(|name, _| name.timeline == self.timeline);
-        let (mut images, prefix) = (self.target.list(IMAGES)?, image_prefix(self.timeline));
-        images.retain(|name, _| name.starts_with(&prefix));
+        let (mut files, prefix) = (self.target.list(FILES_FOLDER)?, file_prefix(self.timeline));
+        files.retain(|name, _| name.starts_with(&prefix));
         Ok(Listing {
             descriptions,
-            images,
+            files,
             highest_timeline,
         })
     }
 
     /// Identifies the objects of a backup that are absent or have the wrong length.
-    fn missing(&self, backup: &Description, listing: &Listing) -> Vec<String> {
-        let images = backup.images();
-        let images = images.map(|image| (image_name(self.timeline, &image), image.bytes));
-        let images = images.filter(|(name, bytes)| listing.images.get(name) != Some(bytes));
-        let mut missing: Vec<_> = images.map(|(name, _)| name).collect();
+    fn missing(&self, backup: &CheckpointDescriptor, listing: &Listing) -> Vec<String> {
+        let files = backup.files();
+        let files = files.map(|file| (file_object_name(self.timeline, &file), file.bytes));
+        let files = files.filter(|(name, bytes)| listing.files.get(name) != Some(bytes));
+        let mut missing: Vec<_> = files.map(|(name, _)| name).collect();
         let found = listing.description(position(backup));
         if found.is_none_or(|(_, bytes)| bytes != backup.encode().len() as u64) {
             missing.push(format!("{:?}", position(backup)));
@@ -153,18 +157,18 @@ impl Uploader {
         missing
     }
 
-    fn newest_complete(&self, listing: &Listing) -> Notice {
+    fn newest_complete(&self, listing: &Listing) -> BackupEvent {
         let mut backups = self.retained.values().rev();
         let newest = backups.find(|backup| self.missing(backup, listing).is_empty());
-        Notice::Newest(newest.map(|backup| backup.checkpoint().clone()))
+        BackupEvent::Newest(newest.map(|backup| backup.checkpoint().clone()))
     }
 
     /// Uploads the missing objects of `backup`, unless the data directory no longer has them all.
     fn upload(
         &mut self,
-        options: &CopierOptions,
-        backup: &Description,
-        local: &Inspection,
+        options: &BackupOptions,
+        backup: &CheckpointDescriptor,
+        local: &Inspector,
         listing: &mut Listing,
     ) -> Result<(), BackupError> {
         if self.missing(backup, listing).is_empty() {
@@ -173,23 +177,23 @@ impl Uploader {
         let checkpoints = local.checkpoints().iter();
         let checkpoints = checkpoints.filter_map(|it| local.describe(Some(it.id)).ok());
         let available: BTreeSet<_> = checkpoints
-            .flat_map(|it| it.images().collect::<Vec<_>>())
+            .flat_map(|it| it.files().collect::<Vec<_>>())
             .collect();
         // An open file stays readable if the page server prunes it.
-        let mut files = Vec::new();
-        for image in backup.images() {
-            let name = image_name(self.timeline, &image);
-            if listing.images.get(&name) == Some(&image.bytes) {
+        let mut opened = Vec::new();
+        for checkpoint_file in backup.files() {
+            let name = file_object_name(self.timeline, &checkpoint_file);
+            if listing.files.get(&name) == Some(&checkpoint_file.bytes) {
                 continue;
             }
-            if !available.contains(&image) {
+            if !available.contains(&checkpoint_file) {
                 return Ok(());
             }
-            match File::open(local.image_path(image.id)) {
-                Ok(file) => files.push((name, file, image.bytes)),
+            match File::open(local.file_path(checkpoint_file.id)) {
+                Ok(file) => opened.push((name, file, checkpoint_file.bytes)),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    let now = Inspection::open(&RealDisk::new(&options.dir))?.describe(None)?;
-                    let is_pruned = now.images().all(|needed| needed != image);
+                    let now = Inspector::open(&RealDisk::new(&options.dir))?.describe(None)?;
+                    let is_pruned = now.files().all(|needed| needed != checkpoint_file);
                     return if is_pruned {
                         Ok(())
                     } else {
@@ -199,20 +203,21 @@ impl Uploader {
                 Err(error) => return Err(local_error(options, error)),
             }
         }
-        for (name, mut file, bytes) in files {
+        for (name, mut file, bytes) in opened {
             self.target.put(&name, &mut file, bytes)?;
-            listing.images.insert(name, bytes);
+            listing.files.insert(name, bytes);
         }
         let (position, encoded) = (position(backup), backup.encode());
         let (found, bytes) = (listing.description(position), encoded.len() as u64);
         if found.is_none_or(|(_, found)| found != bytes) {
-            let new = Name {
+            let new = BackupName {
                 timeline: self.timeline,
                 position,
                 highest_seen: listing.highest_timeline,
             };
             let name = found.map_or(new, |(name, _)| name);
-            self.target.put(&name.object(), &mut &encoded[..], bytes)?;
+            self.target
+                .put(&name.object_name(), &mut &encoded[..], bytes)?;
             listing.descriptions.insert(name, bytes);
         }
         self.retained.insert(position, backup.clone());
@@ -229,7 +234,7 @@ impl Uploader {
         kept.extend(newest_distinct(listed, count));
         for name in listing.descriptions.keys() {
             if !kept.contains(&name.position) {
-                self.target.remove(&name.object())?;
+                self.target.remove(&name.object_name())?;
             }
         }
         self.retained.retain(|position, _| kept.contains(position));
@@ -237,15 +242,17 @@ impl Uploader {
             // An unreadable description may need any of the images.
             return Ok(());
         }
-        let needed = self.retained.values().flat_map(Description::images);
-        let needed: BTreeSet<_> = needed.map(|it| image_name(self.timeline, &it)).collect();
-        let mut unneeded = listing.images.keys().filter(|name| !needed.contains(*name));
+        let needed = self.retained.values().flat_map(CheckpointDescriptor::files);
+        let needed: BTreeSet<_> = needed
+            .map(|it| file_object_name(self.timeline, &it))
+            .collect();
+        let mut unneeded = listing.files.keys().filter(|name| !needed.contains(*name));
         unneeded.try_for_each(|name| self.target.remove(name))
     }
 }
 
 impl Listing {
-    fn description(&self, position: Position) -> Option<(Name, u64)> {
+    fn description(&self, position: Position) -> Option<(BackupName, u64)> {
         let mut all = self
             .descriptions
             .iter()
@@ -262,7 +269,7 @@ fn newest_distinct(positions: impl Iterator<Item = Position>, count: usize) -> B
     distinct.take(count).collect()
 }
 
-fn local_error(options: &CopierOptions, source: io::Error) -> BackupError {
+fn local_error(options: &BackupOptions, source: io::Error) -> BackupError {
     let path = options.dir.clone();
     BackupError::Local { path, source }
 }

@@ -4,20 +4,20 @@
 
 use std::ffi::{c_int, c_void};
 
-use plurix_programs::rounds::AT_BARRIER;
+use plurix_programs::rendezvous::AT_BARRIER;
 
-use crate::life::{self, meet};
-use crate::memory::{self, Control, at, control};
+use crate::memory::{self, Control, control, field_ptr};
 use crate::parmacs::plurix_begin;
+use crate::worker::{self, rendezvous};
 
 #[unsafe(no_mangle)]
 extern "C" fn plurix_workers() -> c_int {
-    memory::layout().map_or(1, |layout| layout.seats as c_int)
+    memory::layout().map_or(1, |layout| layout.workers as c_int)
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn plurix_worker() -> c_int {
-    life::index() as c_int
+    worker::index() as c_int
 }
 
 #[unsafe(no_mangle)]
@@ -42,18 +42,18 @@ extern "C" fn plurix_most(value: f64) -> f64 {
 
 /// Folds what all workers bring, in their order.
 fn fold(value: f64, fold: fn(f64, f64) -> f64) -> f64 {
-    let seats = memory::layout().map_or(1, |layout| layout.seats);
-    let values = at!(control(), Control, values);
-    let at = |seat: usize| values.cast::<f64>().wrapping_add(seat);
+    let workers = memory::layout().map_or(1, |layout| layout.workers);
+    let values = field_ptr!(control(), Control, reduction_inputs);
+    let input_of = |slot: usize| values.cast::<f64>().wrapping_add(slot);
     // SAFETY: there is a place for each seat.
-    unsafe { memory::set(at(life::index()), value) };
-    let all = || meet(AT_BARRIER, values.addr() as u64, seats as u64);
-    all();
+    unsafe { memory::set(input_of(worker::index()), value) };
+    let barrier = || rendezvous(AT_BARRIER, values.addr() as u64, workers as u64);
+    barrier();
     // SAFETY: as above; all have written theirs.
-    let folded = (0..seats)
-        .map(|seat| unsafe { memory::get(at(seat)) })
+    let reduced = (0..workers)
+        .map(|slot| unsafe { memory::get(input_of(slot)) })
         .reduce(fold);
     // Nobody brings the next one before all have looked.
-    all();
-    folded.unwrap_or(value)
+    barrier();
+    reduced.unwrap_or(value)
 }

@@ -9,10 +9,10 @@ use plurix::net::{Address, Credentials, Secret};
 use plurix::{Error, ErrorKind, Options, Ptr, Station, plain};
 use plurix_programs::environment;
 
-use crate::stations::{self, Handle};
+use crate::handles::{self, Handle};
 
 /// Codes, as `plurix.h` has them, and their texts.
-const TEXTS: [&CStr; 10] = [
+const ERROR_MESSAGES: [&CStr; 10] = [
     c"nothing is wrong",
     c"an argument makes no sense",
     c"there is no page server at this address; is it started, and can it be reached from here?",
@@ -51,9 +51,9 @@ struct Range {
 }
 
 /// What a failure is called in C; the text of what has no code of its own is printed.
-fn code(error: &Error) -> c_int {
+fn error_code(error: &Error) -> c_int {
     match error.kind() {
-        ErrorKind::Connect(_) | ErrorKind::Gone { .. } => NOT_REACHED,
+        ErrorKind::Connect(_) | ErrorKind::ServerUnreachable { .. } => NOT_REACHED,
         ErrorKind::Refused(_) => REFUSED,
         ErrorKind::OutcomeUnknown | ErrorKind::NotRun | ErrorKind::RolledBack { .. } => LOST,
         ErrorKind::OutOfMemory { .. } => NO_MEMORY,
@@ -67,7 +67,9 @@ fn code(error: &Error) -> c_int {
 
 #[unsafe(no_mangle)]
 extern "C" fn plurix_error_text(code: c_int) -> *const c_char {
-    let text = usize::try_from(code).ok().and_then(|code| TEXTS.get(code));
+    let text = usize::try_from(code)
+        .ok()
+        .and_then(|code| ERROR_MESSAGES.get(code));
     text.unwrap_or(&c"no code of Plurix").as_ptr()
 }
 
@@ -87,18 +89,18 @@ fn credentials() -> Option<Credentials> {
 
 /// Joins the cluster at `address`, or else where the environment says.
 fn join(address: Option<&str>) -> Result<Station, c_int> {
-    let told = std::env::var(environment::JOIN).unwrap_or_default();
-    let address = address.unwrap_or(&told).parse::<Address>();
+    let from_env = std::env::var(environment::JOIN).unwrap_or_default();
+    let address = address.unwrap_or(&from_env).parse::<Address>();
     let address = address.map_err(|_| BAD_ARGUMENT)?;
     let mut options = Options::default();
     options.credentials = credentials().ok_or(REFUSED)?;
     options.observer = true;
-    Station::join(&address, options).map_err(|error| code(&error))
+    Station::join(&address, options).map_err(|error| error_code(&error))
 }
 
 /// Does something with a station that a program has joined with.
-fn with(station: Handle, act: impl FnOnce(&mut Station) -> c_int) -> c_int {
-    stations::with(station, LOST, || join(None), act)
+fn with_station(station: Handle, f: impl FnOnce(&mut Station) -> c_int) -> c_int {
+    handles::with(station, LOST, || join(None), f)
 }
 
 /// Joins a cluster.
@@ -114,7 +116,7 @@ unsafe extern "C" fn plurix_join(address: *const c_char, station: *mut Handle) -
     match join(text.as_deref()) {
         Ok(joined) => {
             // SAFETY: the caller gives a place for it.
-            unsafe { station.write(stations::keep(joined, text.is_none())) };
+            unsafe { station.write(handles::register(joined, text.is_none())) };
             0
         }
         Err(code) => code,
@@ -123,7 +125,7 @@ unsafe extern "C" fn plurix_join(address: *const c_char, station: *mut Handle) -
 
 #[unsafe(no_mangle)]
 extern "C" fn plurix_leave(station: Handle) {
-    stations::leave(station);
+    handles::leave(station);
 }
 
 /// Finds named memory.
@@ -144,7 +146,7 @@ unsafe extern "C" fn plurix_root(
     let Ok(name) = unsafe { CStr::from_ptr(name) }.to_str() else {
         return BAD_ARGUMENT;
     };
-    with(station, |station| {
+    with_station(station, |station| {
         match find_root(station, &format!("c/{name}"), length as u64) {
             Ok(found) if found.length != length as u64 => OTHER_LENGTH,
             Ok(found) => {
@@ -153,8 +155,8 @@ unsafe extern "C" fn plurix_root(
                 (root.offset, root.length) = (found.offset, length);
                 0
             }
-            Err(error) if matches!(error.kind(), ErrorKind::BadName { .. }) => BAD_ARGUMENT,
-            Err(error) => code(&error),
+            Err(error) if matches!(error.kind(), ErrorKind::InvalidName { .. }) => BAD_ARGUMENT,
+            Err(error) => error_code(&error),
         }
     })
 }
@@ -172,8 +174,8 @@ fn find_root(station: &mut Station, name: &str, length: u64) -> plurix::Result<R
             length,
             bytes,
         };
-        let place = tx.alloc(root)?;
-        tx.set_root(name, place)?;
+        let ptr = tx.alloc(root)?;
+        tx.set_root(name, ptr)?;
         Ok(root)
     })
 }
@@ -187,10 +189,11 @@ unsafe extern "C" fn plurix_atomically(
     station: Handle,
     ranges: *mut Range,
     count: usize,
-    step: Option<extern "C" fn(*mut c_void) -> c_int>,
+    callback: Option<extern "C" fn(*mut c_void) -> c_int>,
     argument: *mut c_void,
 ) -> c_int {
-    let Some(step) = step.filter(|_| !station.is_null() && !ranges.is_null() && count > 0) else {
+    let Some(callback) = callback.filter(|_| !station.is_null() && !ranges.is_null() && count > 0)
+    else {
         return BAD_ARGUMENT;
     };
     // SAFETY: there are so many ranges, which stay as they are.
@@ -198,43 +201,43 @@ unsafe extern "C" fn plurix_atomically(
     if ranges.iter().any(|range| range.bytes.is_null()) {
         return BAD_ARGUMENT;
     }
-    with(station, |station| {
-        change(station, ranges, || step(argument))
+    with_station(station, |station| {
+        run_transaction(station, ranges, || callback(argument))
     })
 }
 
-/// Changes ranges of the heap as `step` changes the caller's bytes; returns a code.
-fn change(station: &mut Station, ranges: &[Range], step: impl Fn() -> c_int) -> c_int {
+/// Changes ranges of the heap as `callback` changes the caller's bytes; returns a code.
+fn run_transaction(station: &mut Station, ranges: &[Range], callback: impl Fn() -> c_int) -> c_int {
     let mut is_aborted = false;
-    let done = station.transaction(|tx| {
+    let result = station.transaction(|tx| {
         let mut before = Vec::with_capacity(ranges.len());
         for range in ranges {
-            let place = Ptr::<[u8]>::slice_at(range.offset, range.length as u64);
-            let found = tx.get(place)?.to_vec();
+            let ptr = Ptr::<[u8]>::slice_at(range.offset, range.length as u64);
+            let found = tx.get(ptr)?.to_vec();
             // SAFETY: the caller's bytes are as long.
             unsafe {
                 range
                     .bytes
                     .copy_from_nonoverlapping(found.as_ptr(), found.len())
             };
-            before.push((place, found));
+            before.push((ptr, found));
         }
-        if step() != 0 {
+        if callback() != 0 {
             is_aborted = true;
             return Err(tx.abort("the step has returned something else than 0"));
         }
-        for (range, (place, before)) in ranges.iter().zip(before) {
+        for (range, (ptr, before)) in ranges.iter().zip(before) {
             // SAFETY: the caller's bytes are as long, and the step has ended.
-            let now = unsafe { std::slice::from_raw_parts(range.bytes, range.length) };
-            if now != before {
-                tx.get_mut(place)?.copy_from_slice(now);
+            let after = unsafe { std::slice::from_raw_parts(range.bytes, range.length) };
+            if after != before {
+                tx.get_mut(ptr)?.copy_from_slice(after);
             }
         }
         Ok(())
     });
-    match done {
+    match result {
         Ok(()) => 0,
         Err(_) if is_aborted => ABORTED,
-        Err(error) => code(&error),
+        Err(error) => error_code(&error),
     }
 }

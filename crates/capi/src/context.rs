@@ -15,12 +15,12 @@ use std::arch::naked_asm;
 /// What a new stack begins with: modes, six registers, where to go on.
 const FRAME_WORDS: usize = 8;
 /// The modes that programs begin with: of SSE in the lower half, of x87 above.
-const MODES: u64 = 0x037f << 32 | 0x1f80;
+const DEFAULT_FP_CONTROL: u64 = 0x037f << 32 | 0x1f80;
 
 /// Leaves this stack, of which `from` is told where it is, and goes on with the one at `to`.
 ///
 /// # Safety
-/// `to` was made by [`begin`], or by this function for a stack that has not gone on since, and has the same bytes.
+/// `to` was made by [`init_stack`], or by this function for a stack that has not gone on since, and has the same bytes.
 #[unsafe(naked)]
 pub(crate) unsafe extern "C" fn switch(from: *mut usize, to: usize) {
     naked_asm!(
@@ -67,15 +67,15 @@ unsafe extern "C" fn first() {
 ///
 /// # Safety
 /// The bytes below `top` are a stack that nobody uses.
-pub(crate) unsafe fn begin(
+pub(crate) unsafe fn init_stack(
     top: usize,
     function: extern "C" fn(usize) -> !,
     argument: usize,
 ) -> usize {
-    let at = top - FRAME_WORDS * size_of::<u64>();
+    let stack_pointer = top - FRAME_WORDS * size_of::<u64>();
     // r15, r14, r13, r12, rbx, rbp, and where to go on.
     let frame = [
-        MODES,
+        DEFAULT_FP_CONTROL,
         0,
         0,
         argument as u64,
@@ -84,8 +84,8 @@ pub(crate) unsafe fn begin(
         0,
         first as *const () as usize as u64,
     ];
-    let place = std::ptr::with_exposed_provenance_mut::<[u64; FRAME_WORDS]>(at);
+    let destination = std::ptr::with_exposed_provenance_mut::<[u64; FRAME_WORDS]>(stack_pointer);
     // SAFETY: by the caller's promise.
-    unsafe { place.write(frame) };
-    at
+    unsafe { destination.write(frame) };
+    stack_pointer
 }

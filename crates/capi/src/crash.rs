@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use libc::{sigaction, siginfo_t};
 
-use crate::{ending, life, stack};
+use crate::{exit, stack, worker};
 
 /// Signals that an instruction of the program leads to, by their names, and what most often does.
 const SIGNALS: [(c_int, &str, &str); 6] = [
@@ -30,12 +30,12 @@ const SIGNALS: [(c_int, &str, &str); 6] = [
     (libc::SIGTRAP, "SIGTRAP", "a trap"),
 ];
 /// Whoever cannot write down the end of the program in time ends without.
-const SECONDS_MAX: u32 = 10;
+const REPORT_TIMEOUT_SECS: u32 = 10;
 
 static IS_CRASHING: AtomicBool = AtomicBool::new(false);
 
 /// Catches these signals, as far as nobody who comes later does better: faults on the program's own pages are served.
-pub(crate) fn watch() {
+pub(crate) fn install_handlers() {
     for (signal, ..) in SIGNALS {
         // SAFETY: all of it are numbers; zeros mean nothing.
         let mut action: sigaction = unsafe { MaybeUninit::zeroed().assume_init() };
@@ -47,8 +47,8 @@ pub(crate) fn watch() {
 }
 
 extern "C" fn crashed(signal: c_int, info: *mut siginfo_t, _: *mut c_void) {
-    let is_second = IS_CRASHING.swap(true, Ordering::AcqRel);
-    if is_second || life::seat().is_none() {
+    let is_nested = IS_CRASHING.swap(true, Ordering::AcqRel);
+    if is_nested || worker::slot_state().is_none() {
         // What cannot be told here is told by the process's end.
         // SAFETY: sets what the kernel does by itself.
         unsafe { libc::signal(signal, libc::SIG_DFL) };
@@ -57,32 +57,33 @@ extern "C" fn crashed(signal: c_int, info: *mut siginfo_t, _: *mut c_void) {
         return;
     }
     // SAFETY: ends the process if it takes too long.
-    unsafe { libc::alarm(SECONDS_MAX) };
+    unsafe { libc::alarm(REPORT_TIMEOUT_SECS) };
     let known = SIGNALS.iter().find(|known| known.0 == signal);
-    let (name, why) = known.map_or(("a signal", ""), |known| (known.1, known.2));
-    let index = life::index();
-    let mut text = format!("worker {index} was ended by {name}: {why}");
+    let (name, hint) = known.map_or(("a signal", ""), |known| (known.1, known.2));
+    let index = worker::index();
+    let mut text = format!("worker {index} was ended by {name}: {hint}");
     if matches!(signal, libc::SIGSEGV | libc::SIGBUS) {
         // SAFETY: the kernel passes what the flag promises.
         let info = unsafe { &*info };
         // SAFETY: such a signal has an address.
         let address = unsafe { info.si_addr() }.addr();
         text += &format!("; it has used the address {address:#x}");
-        let own = stack::addresses(index);
-        if (own.start.saturating_sub(1 << 20)..own.start).contains(&address) {
-            let most = own.len() >> 20;
-            text +=
-                &format!(", below its stack of {most} MiB: functions call each other too deeply");
+        let stack_range = stack::addresses(index);
+        if (stack_range.start.saturating_sub(1 << 20)..stack_range.start).contains(&address) {
+            let stack_mib = stack_range.len() >> 20;
+            text += &format!(
+                ", below its stack of {stack_mib} MiB: functions call each other too deeply"
+            );
             // To look at each of them would take very long.
-            ending::finish(128 + signal, Some(&text));
+            exit::finish_job(128 + signal, Some(&text));
         }
     }
-    text += &trace();
-    ending::finish(128 + signal, Some(&text));
+    text += &program_backtrace();
+    exit::finish_job(128 + signal, Some(&text));
 }
 
 /// The functions that the program was in, without those that are here.
-fn trace() -> String {
+fn program_backtrace() -> String {
     let trace = Backtrace::force_capture().to_string();
     let lines: Vec<&str> = trace.lines().collect();
     let is_frame = |line: &&str| {
@@ -91,20 +92,20 @@ fn trace() -> String {
             .next()
             .is_some_and(|number| number.parse::<u32>().is_ok())
     };
-    let ours = lines.iter().rposition(|line| {
+    let handler_frame = lines.iter().rposition(|line| {
         is_frame(line)
             && (line.contains("crashed")
                 || line.contains("on_fault")
                 || line.contains("__restore_rt"))
     });
-    let behind = lines.iter().skip(ours.map_or(0, |at| at + 1));
+    let callers = lines.iter().skip(handler_frame.map_or(0, |at| at + 1));
     // First come those of the C library that have raised the signal.
     let is_library = |line: &&&str| {
         let name = line.split_once(": ").map_or("__", |(_, name)| name);
         !is_frame(line) || name.starts_with("__") || name.starts_with("<unknown>")
     };
     let mut shown = String::new();
-    for line in behind.skip_while(is_library) {
+    for line in callers.skip_while(is_library) {
         if line.contains("plurix_capi") {
             break;
         }

@@ -12,52 +12,52 @@
 //!
 //! | part | does |
 //! |---|---|
-//! | `start` | what happens before `main`: join, find the memory, form the team |
-//! | `life` | a worker from its beginning to its end, and in which [rounds](plurix_programs::rounds) all of them meet |
+//! | `startup` | what happens before `main`: join, find the memory, form the team |
+//! | `worker` | a worker from its beginning to its end, and in which [rounds](plurix_programs::rounds) all of them meet |
 //! | `context`, `stack` | two stacks, and how a worker goes from one to the other |
-//! | `image` | what is saved at a recovery line beside the pages, and brought back |
-//! | `arena` | `malloc` and its relatives, and memory that is shared by its nature |
-//! | `console` | what is printed, in order, and never twice |
-//! | `ending`, `crash` | how a program ends, by itself or by a mistake |
+//! | `checkpoint` | what is saved at a recovery line beside the pages, and brought back |
+//! | `malloc` | `malloc` and its relatives, and memory that is shared by its nature |
+//! | `stdio` | what is printed, in order, and never twice |
+//! | `exit`, `crash` | how a program ends, by itself or by a mistake |
 //! | `parmacs`, `locks`, `api` | what programs call |
-//! | `client`, `stations` | what any program calls that joins a cluster |
+//! | `client`, `handles` | what any program calls that joins a cluster |
 //!
 //! # Why it is sound
 //!
 //! C programs make no promises, so that what they do to their own memory cannot be checked. What is promised here is
 //! that the library's memory is apart from theirs: it lies elsewhere, and the linker keeps its variables out of those
-//! that are shared (`plurix.ld`). One thread of each process runs the program, and it alone uses what `own::Own`
+//! that are shared (`plurix.ld`). One thread of each process runs the program, and it alone uses what `thread_state::ThreadState`
 //! holds. The others drive the protocol, and touch none of the program's pages but by `plurix-memory`.
 
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
 mod api;
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
-mod arena;
+mod checkpoint;
 #[cfg(target_os = "linux")]
 mod client;
-#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
-mod console;
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
 mod context;
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
 mod crash;
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
-mod ending;
-#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
-mod image;
-#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
-mod life;
+mod exit;
+#[cfg(target_os = "linux")]
+mod handles;
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
 mod locks;
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
-mod memory;
+mod malloc;
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
-mod own;
+mod memory;
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
 mod parmacs;
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
 mod stack;
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
-mod start;
-#[cfg(target_os = "linux")]
-mod stations;
+mod startup;
+#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
+mod stdio;
+#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
+mod thread_state;
+#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
+mod worker;

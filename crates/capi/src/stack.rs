@@ -13,19 +13,19 @@ use plurix_programs::STACK_BYTES;
 use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous};
 
 /// Where the first worker's stack begins; nothing else is mapped there.
-const STACKS: usize = 0x2000_0000_0000;
+const STACKS_BASE: usize = 0x2000_0000_0000;
 /// Between two stacks nothing is mapped, so that too deep a program ends and damages nothing.
-const GAP_BYTES: usize = 1 << 20;
+const GUARD_BYTES: usize = 1 << 20;
 
 /// The addresses of a worker's stack.
-pub(crate) fn addresses(seat: usize) -> Range<usize> {
-    let begin = STACKS + seat * (STACK_BYTES + GAP_BYTES);
+pub(crate) fn addresses(slot: usize) -> Range<usize> {
+    let begin = STACKS_BASE + slot * (STACK_BYTES + GUARD_BYTES);
     begin..begin + STACK_BYTES
 }
 
 /// Maps a worker's stack. To be called once for each in a process.
-pub(crate) fn map(seat: usize) -> io::Result<()> {
-    let addresses = addresses(seat);
+pub(crate) fn map(slot: usize) -> io::Result<()> {
+    let addresses = addresses(slot);
     let start = std::ptr::without_provenance_mut(addresses.start);
     let flags = MapFlags::PRIVATE | MapFlags::NORESERVE | MapFlags::FIXED_NOREPLACE;
     let protection = ProtFlags::READ | ProtFlags::WRITE;

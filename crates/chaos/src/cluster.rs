@@ -10,26 +10,26 @@ use plurix::net::{Address, Credentials, Secret};
 use plurix::{Options, ServerStatus, Station, Status};
 use rustix::process::Signal;
 
-use crate::archive::Archive;
-use crate::conductor::Settings;
-use crate::judge::evidence::HEAP_BYTES;
-use crate::machines::Machines;
-use crate::plan::{Fault, Machine, Shape, Strike, Transport};
-use crate::process::{Member, Server};
-use crate::worker::Order;
+use crate::checker::evidence::HEAP_BYTES;
+use crate::plan::{Fault, Node, Scenario, ScheduledFault, Transport};
+use crate::process::{ServerProcess, WorkerProcess};
+use crate::runner::Settings;
+use crate::topology::Topology;
+use crate::wal_archive::WalArchive;
+use crate::worker::Directive;
 
 /// How long several page servers may take to find each other.
-const SETTLING_MAX: Duration = Duration::from_secs(20);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often somebody who waits looks.
-const PERIOD: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Where the files of a run are.
 #[derive(Debug, Clone)]
-pub(crate) struct Files {
+pub(crate) struct RunDir {
     pub(crate) root: PathBuf,
 }
 
-impl Files {
+impl RunDir {
     /// Where the files of a page server are.
     fn server(&self, index: usize) -> PathBuf {
         self.root.join(format!("page-server-{}", index + 1))
@@ -40,12 +40,12 @@ impl Files {
     }
 
     /// The copy of the heap's directory that was judged last.
-    pub(crate) fn judged(&self) -> PathBuf {
+    pub(crate) fn heap_copy(&self) -> PathBuf {
         self.root.join("judged")
     }
 
     /// All segments of a page server's log, also those that it has removed.
-    fn log(&self, server: usize) -> PathBuf {
+    fn wal_archive(&self, server: usize) -> PathBuf {
         self.server(server).join("log")
     }
 
@@ -53,7 +53,7 @@ impl Files {
         self.root.join("histories")
     }
 
-    pub(crate) fn ground(&self) -> PathBuf {
+    pub(crate) fn initial_state(&self) -> PathBuf {
         self.root.join("ground.json")
     }
 
@@ -86,82 +86,86 @@ impl Files {
     }
 
     /// What a process wrote last to its standard error.
-    fn last_words(&self, who: &str) -> String {
-        let text = fs::read_to_string(self.errors(who)).unwrap_or_default();
+    fn last_stderr_line(&self, name: &str) -> String {
+        let text = fs::read_to_string(self.stderr_file(name)).unwrap_or_default();
         text.lines().last().unwrap_or("it said nothing").to_owned()
     }
 
-    fn errors(&self, who: &str) -> PathBuf {
-        self.root.join(format!("{who}.stderr"))
+    fn stderr_file(&self, name: &str) -> PathBuf {
+        self.root.join(format!("{name}.stderr"))
     }
 }
 
 /// Processes under faults.
 #[derive(Debug)]
 pub(crate) struct Cluster {
-    pub(crate) files: Files,
-    pub(crate) shape: Shape,
+    pub(crate) files: RunDir,
+    pub(crate) scenario: Scenario,
     settings: Settings,
-    machines: Machines,
-    servers: Vec<Option<Server>>,
+    topology: Topology,
+    servers: Vec<Option<ServerProcess>>,
     workers: Vec<Worker>,
-    archives: Vec<Archive>,
+    archives: Vec<WalArchive>,
     /// What is broken, and until when.
-    ongoing: Vec<(Instant, Fault)>,
-    order: Order,
+    active_faults: Vec<(Instant, Fault)>,
+    directive: Directive,
 }
 
 #[derive(Debug)]
 struct Worker {
-    life: u32,
-    member: Option<Member>,
+    incarnation: u32,
+    child: Option<WorkerProcess>,
 }
 
 impl Cluster {
     /// Starts a page server on a new heap; workers come later.
-    pub(crate) fn start(settings: Settings, shape: Shape, machines: Machines) -> Result<Self> {
-        let files = Files {
+    pub(crate) fn start(
+        settings: Settings,
+        scenario: Scenario,
+        topology: Topology,
+    ) -> Result<Self> {
+        let files = RunDir {
             root: settings.directory.clone(),
         };
         fs::create_dir_all(files.histories())?;
         let secret = format!("a secret of run {:032}\n", settings.seed);
         fs::write(files.secret(), secret)?;
-        let archives = (0..shape.servers).map(|server| {
+        let archives = (0..scenario.servers).map(|server| {
             let log = files.heap(server).join("log");
-            Archive::new(log, files.log(server))
+            WalArchive::new(log, files.wal_archive(server))
         });
         let mut cluster = Self {
             archives: archives.collect::<Result<_>>()?,
             workers: Vec::new(),
             servers: Vec::new(),
-            ongoing: Vec::new(),
-            order: Order::Go,
+            active_faults: Vec::new(),
+            directive: Directive::Run,
             files,
-            shape,
+            scenario,
             settings,
-            machines,
+            topology,
         };
-        if cluster.machines.are_apart() {
-            cluster.make_keys()?;
+        if cluster.topology.uses_namespaces() {
+            cluster.generate_keys()?;
         }
-        for server in 0..cluster.shape.servers {
+        for server in 0..cluster.scenario.servers {
             cluster.servers.push(None);
             cluster.start_server(server)?;
         }
-        cluster.settled_servers()?;
+        cluster.wait_for_servers()?;
         Ok(cluster)
     }
 
     /// Makes keys that all machines may share.
-    fn make_keys(&self) -> Result<()> {
+    fn generate_keys(&self) -> Result<()> {
         let authority = self.files.root.join("authority");
         let plurix = |arguments: &mut dyn FnMut(&mut Command)| {
             let mut command = Command::new(&self.settings.plurix);
             command.arg("keys");
             arguments(&mut command);
             let output = command.output()?;
-            let why = String::from_utf8_lossy(&output.stderr);
-            anyhow::ensure!(output.status.success(), "no keys: {why}");
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            anyhow::ensure!(output.status.success(), "no keys: {stderr}");
             Ok(())
         };
         plurix(&mut |command| {
@@ -170,28 +174,30 @@ impl Cluster {
         plurix(&mut |command| {
             command.arg("issue").arg(&authority).arg("--name=machine");
             command.arg("--out").arg(self.files.keys());
-            let addresses = self.machines.addresses();
+            let addresses = self.topology.addresses();
             command.args(addresses.iter().map(|address| format!("--host={address}")));
         })
     }
 
     /// Waits until all page servers have the whole log; returns which of them leads.
-    fn settled_servers(&mut self) -> Result<usize> {
-        if self.shape.servers == 1 {
+    fn wait_for_servers(&mut self) -> Result<usize> {
+        if self.scenario.servers == 1 {
             return Ok(0);
         }
-        let leader = wait_for(Instant::now(), SETTLING_MAX, || {
+        let leader = wait_for(Instant::now(), SETTLE_TIMEOUT, || {
             self.check_processes()?;
             let servers = self.status().map(|status| status.servers);
             let servers = servers.unwrap_or_default();
-            let is_there = |server: &ServerStatus| match server.role.as_str() {
-                "leader" | "voter" => server.behind == Some(0),
+            let is_caught_up = |server: &ServerStatus| match server.role.as_str() {
+                "leader" | "voter" => server.lag == Some(0),
                 role => role == "witness",
             };
-            let are_there = servers.len() == self.shape.servers && servers.iter().all(is_there);
+            let all_caught_up =
+                servers.len() == self.scenario.servers && servers.iter().all(is_caught_up);
             let leader = servers.iter().find(|server| server.role == "leader");
-            let leader = leader.filter(|_| are_there).and_then(|leader| {
-                (0..self.shape.servers).find(|index| self.server_address(*index) == leader.address)
+            let leader = leader.filter(|_| all_caught_up).and_then(|leader| {
+                (0..self.scenario.servers)
+                    .find(|index| self.server_address(*index) == leader.address)
             });
             Ok(leader)
         });
@@ -200,25 +206,25 @@ impl Cluster {
 
     /// Where one of several page servers is found.
     fn server_address(&self, server: usize) -> String {
-        match self.machines.are_apart() {
-            true => Machines::server_address(server),
+        match self.topology.uses_namespaces() {
+            true => Topology::server_address(server),
             false => self.files.socket(server).to_string(),
         }
     }
 
     /// Where all of several are.
     fn server_addresses(&self) -> String {
-        let servers = 0..self.shape.servers;
+        let servers = 0..self.scenario.servers;
         let addresses: Vec<_> = servers.map(|index| self.server_address(index)).collect();
         addresses.join(",")
     }
 
     /// Starts the workers.
     pub(crate) fn start_workers(&mut self) -> Result<()> {
-        for index in 0..self.shape.workers.len() {
+        for index in 0..self.scenario.workers.len() {
             self.workers.push(Worker {
-                life: 0,
-                member: None,
+                incarnation: 0,
+                child: None,
             });
             self.start_worker(index)?;
         }
@@ -230,7 +236,7 @@ impl Cluster {
         let mut options = Options::default();
         options.observer = true;
         options.join_timeout = Duration::ZERO;
-        if self.machines.are_apart() {
+        if self.topology.uses_namespaces() {
             // It hears of addresses that it cannot reach, which passes.
             options.credentials = Credentials::from_dir(&self.files.keys())?;
         }
@@ -244,55 +250,55 @@ impl Cluster {
     }
 
     fn start_server(&mut self, index: usize) -> Result<()> {
-        if self.settings.witness && index + 1 == self.shape.servers {
+        if self.settings.witness && index + 1 == self.scenario.servers {
             return self.start_witness(index);
         }
-        let machine = Machine::Server(index);
-        let mut command = self.machines.command(machine, &self.settings.plurix);
-        let durability = if self.shape.durable {
+        let machine = Node::Server(index);
+        let mut command = self.topology.command(machine, &self.settings.plurix);
+        let durability = if self.scenario.durable {
             "durable"
         } else {
             "memory"
         };
         command
             .args(["page-server", "--segment-bytes=20MiB"])
-            .args(&self.shape.checkpoints)
+            .args(&self.scenario.checkpoints)
             .arg(format!("--durability={durability}"))
             .arg(format!("--heap-bytes={HEAP_BYTES}"))
             .arg(format!(
                 "--failure-timeout={}ms",
-                self.shape.silence.as_millis()
+                self.scenario.failure_timeout.as_millis()
             ))
             .arg(format!("--listen={}", self.files.socket(index)))
             .arg("--dir")
             .arg(self.files.heap(index))
             .arg("--secret-file")
             .arg(self.files.secret());
-        if self.machines.are_apart() {
+        if self.topology.uses_namespaces() {
             command.arg("--keys").arg(self.files.keys());
         }
-        let is_alone = self.shape.servers == 1;
-        if is_alone {
-            command.arg(format!("--listen={}", self.machines.listen()));
+        let is_standalone = self.scenario.servers == 1;
+        if is_standalone {
+            command.arg(format!("--listen={}", self.topology.listen_address()));
         } else {
             command.arg(format!("--peers={}", self.server_addresses()));
-            if self.machines.are_apart() {
+            if self.topology.uses_namespaces() {
                 command.arg(format!("--listen={}", self.server_address(index)));
             }
         }
-        let errors = self.files.errors(&server_name(index));
-        let mut server = Server::start(&mut command, &errors)?;
-        if is_alone {
+        let errors = self.files.stderr_file(&server_name(index));
+        let mut server = ServerProcess::start(&mut command, &errors)?;
+        if is_standalone {
             // One of several is ready when the others are.
-            self.machines.server_is_at(server.wait()?);
+            self.topology.set_server_address(server.wait_ready()?);
         }
         self.servers[index] = Some(server);
         Ok(())
     }
 
     fn start_witness(&mut self, index: usize) -> Result<()> {
-        let machine = Machine::Server(index);
-        let mut command = self.machines.command(machine, &self.settings.plurix);
+        let machine = Node::Server(index);
+        let mut command = self.topology.command(machine, &self.settings.plurix);
         command
             .arg("witness")
             .arg(format!("--listen={}", self.server_address(index)))
@@ -301,67 +307,67 @@ impl Cluster {
             .arg(self.files.heap(index))
             .arg("--secret-file")
             .arg(self.files.secret());
-        if self.shape.durable {
+        if self.scenario.durable {
             command.arg("--durable");
         }
-        if self.machines.are_apart() {
+        if self.topology.uses_namespaces() {
             command.arg("--keys").arg(self.files.keys());
         }
-        let errors = self.files.errors(&server_name(index));
-        self.servers[index] = Some(Server::start(&mut command, &errors)?);
+        let errors = self.files.stderr_file(&server_name(index));
+        self.servers[index] = Some(ServerProcess::start(&mut command, &errors)?);
         Ok(())
     }
 
     fn start_worker(&mut self, index: usize) -> Result<()> {
-        let transport = self.shape.workers[index];
+        let transport = self.scenario.workers[index];
         let number = index + 1;
-        self.workers[index].life += 1;
-        let life = self.workers[index].life;
-        let history = format!("worker-{number}-life-{life:04}.jsonl");
+        self.workers[index].incarnation += 1;
+        let incarnation = self.workers[index].incarnation;
+        let history = format!("worker-{number}-life-{incarnation:04}.jsonl");
         let join = match transport {
-            _ if self.shape.servers > 1 => self.server_addresses(),
-            Transport::Tcp => self.machines.address(index)?,
-            Transport::Shared | Transport::Unix => self.files.socket(0).to_string(),
+            _ if self.scenario.servers > 1 => self.server_addresses(),
+            Transport::Tcp => self.topology.join_address(index)?,
+            Transport::SharedMemory | Transport::Unix => self.files.socket(0).to_string(),
         };
         let program = std::env::current_exe()?;
-        let mut command: Command = self.machines.command(Machine::Worker(index), &program);
+        let mut command: Command = self.topology.command(Node::Worker(index), &program);
         command
             .arg("worker")
             .arg(format!("--join={join}"))
             .arg(format!("--station={number}"))
-            .arg(format!("--life={life}"))
+            .arg(format!("--life={incarnation}"))
             .arg(format!("--seed={}", self.settings.seed))
             .arg(format!("--rate={}", self.settings.rate))
             .arg("--secret-file")
             .arg(self.files.secret())
             .arg("--history")
             .arg(self.files.histories().join(history));
-        if transport != Transport::Shared {
+        if transport != Transport::SharedMemory {
             command.arg("--socket-alone");
         }
-        if self.machines.are_apart() {
+        if self.topology.uses_namespaces() {
             command.arg("--keys").arg(self.files.keys());
         }
-        let errors = self.files.errors(&format!("worker-{number}"));
-        let mut member = Member::start(&mut command, &errors)?;
-        member.tell(self.order);
-        self.workers[index].member = Some(member);
+        let errors = self.files.stderr_file(&format!("worker-{number}"));
+        let mut child = WorkerProcess::start(&mut command, &errors)?;
+        child.send(self.directive);
+        self.workers[index].child = Some(child);
         Ok(())
     }
 
     /// Lets a fault strike; returns whether there was anything that it could hit.
-    pub(crate) fn strike(&mut self, strike: &Strike) -> Result<bool> {
-        let hit = match strike.fault {
+    pub(crate) fn inject(&mut self, scheduled: &ScheduledFault) -> Result<bool> {
+        let hit = match scheduled.fault {
             Fault::KillServer(index) => self.servers[index].take().is_some(),
-            Fault::KillWorker(index) => self.workers[index].member.take().is_some(),
+            Fault::KillWorker(index) => self.workers[index].child.take().is_some(),
             Fault::FreezeServer(_) | Fault::FreezeWorker(_) => {
-                self.signal(strike.fault, Signal::STOP)
+                self.signal(scheduled.fault, Signal::STOP)
             }
-            fault => self.machines.strike(fault)?,
+            fault => self.topology.inject(fault)?,
         };
         if hit {
-            let end = Instant::now() + strike.lasts;
-            self.ongoing.push((end, strike.fault));
+            let end = Instant::now() + scheduled.duration;
+            self.active_faults.push((end, scheduled.fault));
         }
         Ok(hit)
     }
@@ -369,7 +375,7 @@ impl Cluster {
     /// Sends a signal to whom a fault freezes; returns whether there is such a process.
     fn signal(&self, frozen: Fault, signal: Signal) -> bool {
         let process = match frozen {
-            Fault::FreezeWorker(index) => self.workers[index].member.as_ref().map(|it| &it.process),
+            Fault::FreezeWorker(index) => self.workers[index].child.as_ref().map(|it| &it.process),
             Fault::FreezeServer(index) => self.servers[index].as_ref().map(|it| &it.process),
             _ => None,
         };
@@ -379,23 +385,23 @@ impl Cluster {
     /// Ends the faults whose time is over; all of them if `now` is.
     pub(crate) fn repair(&mut self, all: bool) -> Result<()> {
         let now = Instant::now();
-        let (over, ongoing) = std::mem::take(&mut self.ongoing)
+        let (expired, active_faults) = std::mem::take(&mut self.active_faults)
             .into_iter()
             .partition(|(end, _)| all || *end <= now);
-        self.ongoing = ongoing;
-        for (_, fault) in Vec::from_iter::<Vec<_>>(over) {
+        self.active_faults = active_faults;
+        for (_, fault) in Vec::from_iter::<Vec<_>>(expired) {
             match fault {
                 Fault::KillServer(index) if self.servers[index].is_none() => {
                     self.start_server(index)?;
                 }
-                Fault::KillWorker(index) if self.workers[index].member.is_none() => {
+                Fault::KillWorker(index) if self.workers[index].child.is_none() => {
                     self.start_worker(index)?;
                 }
                 Fault::KillServer(_) | Fault::KillWorker(_) => {}
                 fault @ (Fault::FreezeServer(_) | Fault::FreezeWorker(_)) => {
                     self.signal(fault, Signal::CONT);
                 }
-                fault => self.machines.repair(fault)?,
+                fault => self.topology.repair(fault)?,
             }
         }
         Ok(())
@@ -405,85 +411,85 @@ impl Cluster {
     pub(crate) fn check_processes(&mut self) -> Result<()> {
         for (index, server) in self.servers.iter_mut().enumerate() {
             if let Some(server) = server
-                && let Some(status) = server.process.ended()?
+                && let Some(status) = server.process.try_wait()?
             {
-                let who = server_name(index);
-                let said = self.files.last_words(&who);
-                bail!("{who} has ended by itself ({status}): {said}");
+                let name = server_name(index);
+                let stderr = self.files.last_stderr_line(&name);
+                bail!("{name} has ended by itself ({status}): {stderr}");
             }
         }
         for (index, worker) in self.workers.iter_mut().enumerate() {
-            if let Some(member) = &mut worker.member
-                && let Some(status) = member.process.ended()?
+            if let Some(child) = &mut worker.child
+                && let Some(status) = child.process.try_wait()?
             {
-                let who = format!("worker-{}", index + 1);
-                let said = self.files.last_words(&who);
-                bail!("{who} has ended by itself ({status}): {said}");
+                let name = format!("worker-{}", index + 1);
+                let stderr = self.files.last_stderr_line(&name);
+                bail!("{name} has ended by itself ({status}): {stderr}");
             }
         }
         Ok(())
     }
 
     /// Tells all workers what to do, now and when they are started again.
-    pub(crate) fn tell(&mut self, order: Order) {
-        self.order = order;
-        let members = self.workers.iter_mut().filter_map(|w| w.member.as_mut());
-        members.for_each(|member| member.tell(order));
+    pub(crate) fn broadcast(&mut self, directive: Directive) {
+        self.directive = directive;
+        let children = self.workers.iter_mut().filter_map(|w| w.child.as_mut());
+        children.for_each(|child| child.send(directive));
     }
 
     /// Waits until all workers have come to what they were told; returns those that have not.
-    pub(crate) fn wait(&mut self, limit: Duration) -> Result<Vec<usize>> {
+    pub(crate) fn wait_for_workers(&mut self, timeout: Duration) -> Result<Vec<usize>> {
         let begin = Instant::now();
         loop {
             self.check_processes()?;
-            self.keep_log()?;
-            let has_come = |worker: &Worker| {
-                let member = worker.member.as_ref();
-                member.is_some_and(|member| member.has_come_to(self.order))
+            self.archive_wal()?;
+            let has_acked = |worker: &Worker| {
+                let child = worker.child.as_ref();
+                child.is_some_and(|child| child.has_acked(self.directive))
             };
             let late: Vec<usize> = (0..self.workers.len())
-                .filter(|index| !has_come(&self.workers[*index]))
+                .filter(|index| !has_acked(&self.workers[*index]))
                 .collect();
-            if late.is_empty() || begin.elapsed() > limit {
+            if late.is_empty() || begin.elapsed() > timeout {
                 return Ok(late);
             }
-            std::thread::sleep(PERIOD);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
     /// How many processes the page server and the workers have been.
-    pub(crate) fn lives(&self) -> u32 {
-        self.workers.iter().map(|worker| worker.life).sum()
+    pub(crate) fn workers_started(&self) -> u32 {
+        self.workers.iter().map(|worker| worker.incarnation).sum()
     }
 
     /// Sees to it that nothing of the log gets lost. To be called more often than segments fill up.
-    pub(crate) fn keep_log(&self) -> Result<()> {
-        self.archives.iter().try_for_each(Archive::keep)
+    pub(crate) fn archive_wal(&self) -> Result<()> {
+        self.archives.iter().try_for_each(WalArchive::update)
     }
 
     /// Kills the page server that leads, copies what it left, with all of its log, and starts it again.
     pub(crate) fn copy_heap(&mut self) -> Result<()> {
-        let server = self.settled_servers()?;
+        let server = self.wait_for_servers()?;
         drop(self.servers[server].take());
-        self.archives[server].keep()?;
-        let (from, to) = (self.files.heap(server), self.files.judged());
+        self.archives[server].update()?;
+        let (from, to) = (self.files.heap(server), self.files.heap_copy());
         if to.exists() {
             fs::remove_dir_all(&to)?;
         }
-        copy(&from, &to).context("cannot copy the heap's directory")?;
-        self.archives[server].complete(&to.join("log"))?;
+        copy_dir(&from, &to).context("cannot copy the heap's directory")?;
+        self.archives[server].restore_removed(&to.join("log"))?;
         self.start_server(server)
     }
 
     /// Ends everybody in order.
-    pub(crate) fn stop(mut self, limit: Duration) -> Result<()> {
-        self.tell(Order::Stop);
+    pub(crate) fn stop(mut self, timeout: Duration) -> Result<()> {
+        self.broadcast(Directive::Stop);
         let begin = Instant::now();
         for (index, worker) in self.workers.iter_mut().enumerate() {
-            let Some(mut member) = worker.member.take() else {
+            let Some(mut child) = worker.child.take() else {
                 continue;
             };
-            let status = wait_for(begin, limit, || member.process.ended())?;
+            let status = wait_for(begin, timeout, || child.process.try_wait())?;
             let status = status.with_context(|| format!("worker {} does not end", index + 1))?;
             anyhow::ensure!(status.success(), "worker {} failed: {status}", index + 1);
         }
@@ -491,11 +497,11 @@ impl Cluster {
             let Some(mut server) = server.take() else {
                 continue;
             };
-            let who = server_name(index);
+            let name = server_name(index);
             server.process.signal(Signal::TERM);
-            let status = wait_for(begin, limit, || server.process.ended())?;
-            let status = status.with_context(|| format!("{who} does not end"))?;
-            anyhow::ensure!(status.success(), "{who} failed: {status}");
+            let status = wait_for(begin, timeout, || server.process.try_wait())?;
+            let status = status.with_context(|| format!("{name} does not end"))?;
+            anyhow::ensure!(status.success(), "{name} failed: {status}");
         }
         Ok(())
     }
@@ -508,26 +514,26 @@ fn server_name(index: usize) -> String {
 /// Asks again and again until there is an answer or the time is over.
 fn wait_for<T>(
     begin: Instant,
-    limit: Duration,
-    mut ask: impl FnMut() -> Result<Option<T>>,
+    timeout: Duration,
+    mut poll: impl FnMut() -> Result<Option<T>>,
 ) -> Result<Option<T>> {
     loop {
-        let answer = ask()?;
-        if answer.is_some() || begin.elapsed() > limit {
-            return Ok(answer);
+        let result = poll()?;
+        if result.is_some() || begin.elapsed() > timeout {
+            return Ok(result);
         }
-        std::thread::sleep(PERIOD);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Copies a directory with all that is in it.
-pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
+pub(crate) fn copy_dir(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let target = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
-            copy(&entry.path(), &target)?;
+            copy_dir(&entry.path(), &target)?;
         } else {
             fs::copy(entry.path(), target)?;
         }

@@ -45,9 +45,9 @@ pub enum Entry {
         attempt: u64,
     },
     /// The worker itself saw something that cannot be.
-    Broken {
+    Corruption {
         /// What.
-        what: String,
+        description: String,
     },
 }
 
@@ -59,13 +59,13 @@ pub struct Attempt {
     /// Counts its transactions; attempts of one transaction follow each other.
     pub transaction: u64,
     /// What it was for.
-    pub purpose: Purpose,
+    pub kind: TransactionKind,
     /// When the caller asked for the newest snapshot before it, if so.
-    pub asked: Option<u64>,
+    pub latest_requested_at: Option<u64>,
     /// When its closure ended, and with that, before it asked to commit.
     pub at: u64,
     /// Whether its closure got to its end.
-    pub whole: bool,
+    pub completed: bool,
     /// The life of the station.
     pub incarnation: u64,
     /// The request it makes, if it changes something.
@@ -73,21 +73,21 @@ pub struct Attempt {
     /// The commit at which it saw the heap.
     pub snapshot: u64,
     /// Its accesses to the heap's words, in order.
-    pub steps: Vec<Step>,
+    pub accesses: Vec<Access>,
 }
 
 impl Attempt {
     /// Whether it would change the heap.
     #[must_use]
     pub fn writes(&self) -> bool {
-        let mut steps = self.steps.iter();
-        !self.purpose.is_seen_whole() || steps.any(|step| matches!(step, Step::Write(..)))
+        let mut accesses = self.accesses.iter();
+        !self.kind.is_fully_recorded() || accesses.any(|access| matches!(access, Access::Write(..)))
     }
 }
 
 /// An access to the word at an offset of the heap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Step {
+pub enum Access {
     /// This value was read.
     #[serde(rename = "r")]
     Read(u64, u64),
@@ -99,17 +99,17 @@ pub enum Step {
 /// What a transaction was for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Purpose {
+pub enum TransactionKind {
     /// Money moves between accounts.
     Transfer,
     /// All accounts are read.
     Audit,
     /// Counters go up by one.
-    Count,
+    Increment,
     /// A unique value is written without looking.
-    Mark,
+    BlindWrite,
     /// Some words are read.
-    Look,
+    ReadOnly,
     /// Lists are read, and grow.
     List,
     /// A block is allocated or freed.
@@ -120,18 +120,18 @@ pub enum Purpose {
     Task(u64),
 }
 
-impl Purpose {
+impl TransactionKind {
     /// Whether its steps are all that it does to the heap; else the library changes structures of
     /// its own in the same transaction.
     #[must_use]
-    pub fn is_seen_whole(self) -> bool {
+    pub fn is_fully_recorded(self) -> bool {
         !matches!(self, Self::Churn | Self::Spawn | Self::Task(_))
     }
 }
 
 /// Where a worker writes its history.
 #[derive(Debug, Clone)]
-pub struct Journal(Arc<Mutex<Inner>>);
+pub struct HistoryWriter(Arc<Mutex<Inner>>);
 
 #[derive(Debug)]
 struct Inner {
@@ -139,10 +139,10 @@ struct Inner {
     attempts: u64,
     transactions: u64,
     /// The last attempt whose effect was done.
-    happened: u64,
+    last_effect: u64,
 }
 
-impl Journal {
+impl HistoryWriter {
     /// A history that begins in a new file at `path`.
     pub fn create(path: &Path) -> io::Result<Self> {
         let file = OpenOptions::new()
@@ -153,7 +153,7 @@ impl Journal {
             file,
             attempts: 0,
             transactions: 0,
-            happened: 0,
+            last_effect: 0,
         }))))
     }
 
@@ -181,13 +181,13 @@ impl Journal {
     }
 
     /// The effect of this attempt is being done.
-    pub(crate) fn happened(&self, attempt: u64) {
-        self.inner().happened = attempt;
+    pub(crate) fn record_effect(&self, attempt: u64) {
+        self.inner().last_effect = attempt;
     }
 
     /// The last attempt whose effect was done.
-    pub(crate) fn last_happened(&self) -> u64 {
-        self.inner().happened
+    pub(crate) fn last_effect(&self) -> u64 {
+        self.inner().last_effect
     }
 
     /// Appends a line.
@@ -204,16 +204,16 @@ impl Journal {
 
 /// A history file, read as it grows.
 #[derive(Debug)]
-pub struct Reader {
+pub struct HistoryReader {
     path: PathBuf,
-    read: usize,
+    offset: usize,
 }
 
-impl Reader {
+impl HistoryReader {
     /// Reads from the beginning of the file at `path`.
     #[must_use]
     pub fn new(path: PathBuf) -> Self {
-        Self { path, read: 0 }
+        Self { path, offset: 0 }
     }
 
     /// The file.
@@ -224,16 +224,16 @@ impl Reader {
 
     /// The lines that have been added. A last line without an end was being written when its worker
     /// was killed, and never came to anything: what it announced was not yet asked for.
-    pub fn news(&mut self) -> anyhow::Result<Vec<Entry>> {
-        let what = || self.path.display().to_string();
-        let bytes = std::fs::read(&self.path).with_context(what)?;
-        let fresh = &bytes[self.read..];
+    pub fn read_new(&mut self) -> anyhow::Result<Vec<Entry>> {
+        let context = || self.path.display().to_string();
+        let bytes = std::fs::read(&self.path).with_context(context)?;
+        let fresh = &bytes[self.offset..];
         let end = fresh.iter().rposition(|byte| *byte == b'\n');
         let fresh = &fresh[..end.map_or(0, |end| end + 1)];
-        self.read += fresh.len();
+        self.offset += fresh.len();
         let lines = fresh.split_inclusive(|byte| *byte == b'\n');
         lines
-            .map(|line| serde_json::from_slice(line).with_context(what))
+            .map(|line| serde_json::from_slice(line).with_context(context))
             .collect()
     }
 }
@@ -243,27 +243,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_written_is_read_once_and_a_torn_line_never() {
+    fn reader_returns_entries_once_and_skips_torn_line() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history");
-        let journal = Journal::create(&path).unwrap();
+        let writer = HistoryWriter::create(&path).unwrap();
         let entry = || Entry::Effect { attempt: 7 };
-        let mut reader = Reader::new(path.clone());
-        journal.write(&entry());
-        assert_eq!(reader.news().unwrap(), [entry()]);
-        assert_eq!(reader.news().unwrap(), []);
-        journal.write(&entry());
+        let mut reader = HistoryReader::new(path.clone());
+        writer.write(&entry());
+        assert_eq!(reader.read_new().unwrap(), [entry()]);
+        assert_eq!(reader.read_new().unwrap(), []);
+        writer.write(&entry());
         let mut file = OpenOptions::new().append(true).open(&path).unwrap();
         file.write_all(b"{\"eff").unwrap();
-        assert_eq!(reader.news().unwrap(), [entry()]);
-        assert_eq!(reader.news().unwrap(), []);
+        assert_eq!(reader.read_new().unwrap(), [entry()]);
+        assert_eq!(reader.read_new().unwrap(), []);
     }
 
     #[test]
-    fn a_line_that_makes_no_sense_is_an_error() {
+    fn malformed_line_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history");
         std::fs::write(&path, "nonsense\n").unwrap();
-        assert!(Reader::new(path).news().is_err());
+        assert!(HistoryReader::new(path).read_new().is_err());
     }
 }

@@ -14,19 +14,19 @@
 //!   judge: the log is the truth; every attempt, every answer and every effect must fit it
 //! ```
 
-mod archive;
+pub mod checker;
 mod cluster;
-pub mod conductor;
+mod final_check;
 pub mod history;
-mod inspect;
-pub mod judge;
-mod machines;
 pub mod namespace;
 mod plan;
 mod process;
 mod proxy;
 mod recorder;
+pub mod runner;
 pub mod tables;
+mod topology;
+mod wal_archive;
 pub mod worker;
 mod workload;
 
@@ -36,40 +36,46 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use plurix_sim::oracle::Violation;
 
-use conductor::Settings;
-use judge::falsify::Lie;
-use judge::{Judge, Tally};
-use machines::Machines;
+use checker::falsify::Falsification;
+use checker::{CheckStats, Checker};
+use runner::Settings;
+use topology::Topology;
 
 /// Which faults would strike when, a line for each.
 #[must_use]
-pub fn plan(settings: &Settings) -> Vec<String> {
-    let shape = settings.shape();
-    let mut lines = vec![format!("{shape:?}")];
+pub fn fault_schedule(settings: &Settings) -> Vec<String> {
+    let scenario = settings.scenario();
+    let mut lines = vec![format!("{scenario:?}")];
     let rounds = settings.rounds();
     for round in 0..rounds {
         lines.push(format!("round {}", round + 1));
-        let strikes = shape.strikes(settings.seed, round, settings.round);
-        lines.extend(strikes.iter().map(ToString::to_string));
+        let faults = scenario.schedule(settings.seed, round, settings.round_duration);
+        lines.extend(faults.iter().map(ToString::to_string));
     }
     lines
 }
 
 /// What the machines of a run with networks of their own cannot have here.
-pub fn missing_on_networks(settings: &Settings) -> Result<Option<String>, String> {
-    let machines = Machines::networks(&settings.shape())?;
-    Ok(machines.no_netem().map(str::to_owned))
+pub fn probe_netem(settings: &Settings) -> Result<Option<String>, String> {
+    let topology = Topology::namespaces(&settings.scenario())?;
+    Ok(topology.netem_error().map(str::to_owned))
 }
 
 /// Judges what a run has left in `directory`, perhaps after telling a lie about it.
-pub fn judge_again(directory: &Path, lie: Option<Lie>) -> Result<Result<Tally, Violation>> {
-    let files = cluster::Files {
+pub fn recheck(
+    directory: &Path,
+    falsification: Option<Falsification>,
+) -> Result<Result<CheckStats, Violation>> {
+    let files = cluster::RunDir {
         root: directory.to_owned(),
     };
-    let ground = fs::read(files.ground()).context("no run has left anything there")?;
-    let mut judge = Judge::new(serde_json::from_slice(&ground)?);
-    let mut evidence = judge.gather(&files.histories(), &files.judged())?;
-    let told = lie.is_none_or(|lie| lie.tell(&mut evidence));
-    ensure!(told, "there is nothing that {lie:?} could be about");
-    Ok(judge.judge(&evidence).map(|()| judge.tally()))
+    let initial = fs::read(files.initial_state()).context("no run has left anything there")?;
+    let mut checker = Checker::new(serde_json::from_slice(&initial)?);
+    let mut evidence = checker.collect_evidence(&files.histories(), &files.heap_copy())?;
+    let applied = falsification.is_none_or(|falsification| falsification.apply(&mut evidence));
+    ensure!(
+        applied,
+        "there is nothing that {falsification:?} could be about"
+    );
+    Ok(checker.check(&evidence).map(|()| checker.stats()))
 }

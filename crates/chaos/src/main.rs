@@ -9,10 +9,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Parser, Subcommand};
-use plurix_chaos::conductor::{self, Report, Settings};
-use plurix_chaos::judge::falsify::Lie;
+use plurix_chaos::checker::falsify::Falsification;
+use plurix_chaos::runner::{self, Report, Settings};
 use plurix_chaos::worker::Worker;
-use plurix_chaos::{judge_again, missing_on_networks, plan};
+use plurix_chaos::{fault_schedule, probe_netem, recheck};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -36,20 +36,20 @@ Exit codes: 0 nothing was wrong, 1 something was, 2 wrong usage, 130 interrupted
 #[command(args_conflicts_with_subcommands = true)]
 struct Arguments {
     #[command(subcommand)]
-    role: Option<Role>,
+    role: Option<Mode>,
     #[command(flatten)]
     run: Options,
 }
 
 #[derive(Debug, Subcommand)]
-enum Role {
+enum Mode {
     /// Judge once more what a run has left in its directory.
     Judge {
         /// The directory.
         directory: PathBuf,
         /// Falsify the evidence first; succeeds if the judge notices.
         #[arg(long, value_enum)]
-        lie: Option<Lie>,
+        lie: Option<Falsification>,
     },
     /// Be a worker of a run.
     #[command(hide = true)]
@@ -62,10 +62,10 @@ struct Options {
     #[arg(long)]
     seed: Option<u64>,
     /// How long faults strike.
-    #[arg(long, default_value_t = 1.0, value_parser = positive)]
+    #[arg(long, default_value_t = 1.0, value_parser = parse_positive)]
     minutes: f64,
     /// After so many seconds faults end, everybody has to finish, and everything is judged.
-    #[arg(long, default_value_t = 20.0, value_name = "SECONDS", value_parser = positive)]
+    #[arg(long, default_value_t = 20.0, value_name = "SECONDS", value_parser = parse_positive)]
     round: f64,
     /// How many workers [default: 3 to 5, as the seed has it].
     #[arg(long, value_parser = clap::value_parser!(u64).range(2..=30))]
@@ -96,7 +96,7 @@ struct Options {
     plurix: Option<PathBuf>,
 }
 
-fn positive(text: &str) -> Result<f64, String> {
+fn parse_positive(text: &str) -> Result<f64, String> {
     let number: f64 = text.parse().map_err(|_| format!("'{text}' is no number"))?;
     if number > 0.0 && number < 1e6 {
         Ok(number)
@@ -107,12 +107,12 @@ fn positive(text: &str) -> Result<f64, String> {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let done = match arguments.role {
+    let result = match arguments.role {
         None => run(&arguments.run),
-        Some(Role::Judge { directory, lie }) => judge(&directory, lie),
-        Some(Role::Worker(worker)) => worker.run().map(|()| ExitCode::SUCCESS),
+        Some(Mode::Judge { directory, lie }) => check_saved_run(&directory, lie),
+        Some(Mode::Worker(worker)) => worker.run().map(|()| ExitCode::SUCCESS),
     };
-    done.unwrap_or_else(|error| {
+    result.unwrap_or_else(|error| {
         eprintln!("error: {error:#}");
         ExitCode::FAILURE
     })
@@ -121,25 +121,29 @@ fn main() -> ExitCode {
 fn run(options: &Options) -> Result<ExitCode> {
     let settings = settings(options)?;
     if options.plan {
-        plan(&settings).iter().for_each(|line| println!("{line}"));
+        fault_schedule(&settings)
+            .iter()
+            .for_each(|line| println!("{line}"));
         return Ok(ExitCode::SUCCESS);
     }
     if options.networks {
-        match missing_on_networks(&settings) {
-            Err(why) => {
-                plurix_skip::skip("namespaces", why);
+        match probe_netem(&settings) {
+            Err(reason) => {
+                plurix_skip::skip("namespaces", reason);
                 return Ok(ExitCode::SUCCESS);
             }
-            Ok(Some(why)) => plurix_skip::skip("netem", format!("no slow or lossy links: {why}")),
+            Ok(Some(reason)) => {
+                plurix_skip::skip("netem", format!("no slow or lossy links: {reason}"))
+            }
             Ok(None) => {}
         }
     }
-    clear(&settings.directory)?;
+    prepare_directory(&settings.directory)?;
     let interrupted = Arc::new(AtomicBool::new(false));
     for signal in signal_hook::consts::TERM_SIGNALS {
         signal_hook::flag::register(*signal, Arc::clone(&interrupted))?;
     }
-    let report = conductor::run(&settings, &interrupted);
+    let report = runner::run(&settings, &interrupted);
     eprintln!();
     if options.json {
         println!("{}", serde_json::to_string(&report)?);
@@ -154,7 +158,7 @@ fn run(options: &Options) -> Result<ExitCode> {
         return Ok(ExitCode::from(130));
     }
     if report.failure.is_some() {
-        eprintln!("{}", how_to_repeat(&settings));
+        eprintln!("{}", reproduction_hint(&settings));
         return Ok(ExitCode::FAILURE);
     }
     if options.dir.is_none() {
@@ -167,8 +171,8 @@ fn settings(options: &Options) -> Result<Settings> {
     let clock = SystemTime::now().duration_since(UNIX_EPOCH)?;
     let seed = options.seed.unwrap_or(clock.as_millis() as u64 % 1_000_000);
     let program = std::env::current_exe()?;
-    let beside = program.with_file_name("plurix");
-    let plurix = options.plurix.clone().unwrap_or(beside);
+    let sibling = program.with_file_name("plurix");
+    let plurix = options.plurix.clone().unwrap_or(sibling);
     ensure!(
         plurix.is_file(),
         "there is no {}: run this by 'cargo xtask chaos', or give --plurix",
@@ -180,8 +184,8 @@ fn settings(options: &Options) -> Result<Settings> {
     };
     Ok(Settings {
         seed,
-        length: Duration::from_secs_f64(options.minutes * 60.0),
-        round: Duration::from_secs_f64(options.round.min(options.minutes * 60.0)),
+        duration: Duration::from_secs_f64(options.minutes * 60.0),
+        round_duration: Duration::from_secs_f64(options.round.min(options.minutes * 60.0)),
         workers: options.workers.map(|workers| workers as usize),
         rate: options.rate,
         servers: options.page_servers.into(),
@@ -193,7 +197,7 @@ fn settings(options: &Options) -> Result<Settings> {
 }
 
 /// Makes the directory of a run; one that an earlier run has left is removed.
-fn clear(directory: &Path) -> Result<()> {
+fn prepare_directory(directory: &Path) -> Result<()> {
     if directory.join("histories").exists() {
         std::fs::remove_dir_all(directory)?;
     }
@@ -206,8 +210,8 @@ fn clear(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-fn judge(directory: &Path, lie: Option<Lie>) -> Result<ExitCode> {
-    let verdict = judge_again(directory, lie).context("cannot judge")?;
+fn check_saved_run(directory: &Path, lie: Option<Falsification>) -> Result<ExitCode> {
+    let verdict = recheck(directory, lie).context("cannot judge")?;
     match (lie, verdict) {
         (None, Ok(tally)) => println!("nothing is wrong: {}", serde_json::to_string(&tally)?),
         (Some(lie), Err(violation)) if violation.oracle == lie.oracle() => {
@@ -221,16 +225,16 @@ fn judge(directory: &Path, lie: Option<Lie>) -> Result<ExitCode> {
 
 fn summary(report: &Report) -> String {
     let mut text = String::new();
-    let mut line = |what: &str, value: String| {
+    let mut line = |label: &str, value: String| {
         // Writing to a string cannot fail.
-        let _ = writeln!(text, "  {what:28} {value}");
+        let _ = writeln!(text, "  {label:28} {value}");
     };
-    let (judged, faults) = (&report.judged, report.faults.values().sum::<u64>());
-    let promise = if report.durable { "durable" } else { "memory" };
+    let (stats, faults) = (&report.checked, report.faults.values().sum::<u64>());
+    let durability = if report.durable { "durable" } else { "memory" };
     line(
         "seed",
         format!(
-            "{}, {promise}, page servers {}, workers {}",
+            "{}, {durability}, page servers {}, workers {}",
             report.seed,
             report.servers,
             report.transports.join(" ")
@@ -248,27 +252,27 @@ fn summary(report: &Report) -> String {
         line(&format!("  {fault}"), count.to_string());
     }
     line("workers started", report.workers_started.to_string());
-    line("leaderships of page servers", judged.terms.to_string());
+    line("leaderships of page servers", stats.terms.to_string());
     line(
         "finished after faults within",
-        format!("{} ms", report.finished_ms_max),
+        format!("{} ms", report.max_recovery_ms),
     );
-    line("numbering: commits", judged.commits.to_string());
-    line("serializability: answered", judged.answered.to_string());
+    line("numbering: commits", stats.commits.to_string());
+    line("serializability: answered", stats.acked.to_string());
     line(
         "  without answer, in the log",
-        judged.unknown_committed.to_string(),
+        stats.unknown_committed.to_string(),
     );
-    line("  without answer, lost", judged.unknown_lost.to_string());
+    line("  without answer, lost", stats.unknown_aborted.to_string());
     line(
         "opacity: attempts",
-        format!("{} ({} failed)", judged.attempts, judged.failed),
+        format!("{} ({} failed)", stats.attempts, stats.failed),
     );
-    line("  words read", judged.words_read.to_string());
-    line("session: newest asked for", judged.strict_reads.to_string());
-    line("list-append: transactions", judged.lists.to_string());
-    line("bank: audits", judged.audits.to_string());
-    line("activities: exactly once", judged.activities.to_string());
+    line("  words read", stats.words_read.to_string());
+    line("session: newest asked for", stats.strict_reads.to_string());
+    line("list-append: transactions", stats.lists.to_string());
+    line("bank: audits", stats.audits.to_string());
+    line("activities: exactly once", stats.tasks.to_string());
     line("convergence: pages", report.pages_compared.to_string());
     let verdict = match &report.failure {
         Some(failure) => format!("FAILED: {failure}"),
@@ -279,7 +283,7 @@ fn summary(report: &Report) -> String {
     text
 }
 
-fn how_to_repeat(settings: &Settings) -> String {
+fn reproduction_hint(settings: &Settings) -> String {
     let networks = if settings.networks { " --networks" } else { "" };
     let witness = if settings.witness { " --witness" } else { "" };
     let workers = settings
@@ -290,8 +294,8 @@ fn how_to_repeat(settings: &Settings) -> String {
          histories, log and what the processes said: {}",
         settings.servers,
         settings.seed,
-        settings.length.as_secs_f64() / 60.0,
-        settings.round.as_secs_f64(),
+        settings.duration.as_secs_f64() / 60.0,
+        settings.round_duration.as_secs_f64(),
         settings.rate,
         workers.unwrap_or_default(),
         settings.directory.display(),
@@ -305,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_grammar_has_no_contradictions() {
+    fn cli_definition_is_valid() {
         Arguments::command().debug_assert();
     }
 }

@@ -30,7 +30,7 @@ pub struct Namespace {
     kind: Kind,
     holder: Child,
     /// The flags to enter the users' namespace that gives the right to all this.
-    users: Vec<String>,
+    userns_flags: Vec<String>,
 }
 
 impl Namespace {
@@ -42,35 +42,35 @@ impl Namespace {
             command.args(["--user", "--map-root-user"]);
         }
         command.arg(kind.flag());
-        let holder = hold(kind, command)
-            .map_err(|why| format!("no right to make a namespace ({kind:?}): {why}"))?;
-        let users = if is_root {
+        let holder = spawn_holder(kind, command)
+            .map_err(|reason| format!("no right to make a namespace ({kind:?}): {reason}"))?;
+        let userns_flags = if is_root {
             Vec::new()
         } else {
-            enter_users(&holder)
+            userns_flags(&holder)
         };
         Ok(Self {
             kind,
             holder,
-            users,
+            userns_flags,
         })
     }
 
     /// Another one of the same kind, under the same users.
     fn sibling(&self) -> Result<Self, String> {
         let mut command = Command::new("nsenter");
-        command.args(&self.users).arg("--");
+        command.args(&self.userns_flags).arg("--");
         command.args(["unshare", self.kind.flag()]);
         Ok(Self {
             kind: self.kind,
-            holder: hold(self.kind, command)?,
-            users: self.users.clone(),
+            holder: spawn_holder(self.kind, command)?,
+            userns_flags: self.userns_flags.clone(),
         })
     }
 
     /// Creates another network namespace and a veth pair from `device` in this namespace to
     /// `uplink` in the new one. Both ends are down and have no address.
-    pub fn linked(&self, device: &str) -> Result<Self, String> {
+    pub fn add_veth_peer(&self, device: &str) -> Result<Self, String> {
         let other = self.sibling()?;
         let pid = other.pid();
         let add = format!("link add {device} type veth peer name uplink netns {pid}");
@@ -80,10 +80,10 @@ impl Namespace {
 
     /// The network of machine `number`, joined to this one by a link: from 10.77.N.1 here, at the device toN,
     /// to 10.77.N.2 there, at the device uplink.
-    pub fn joined(&self, number: usize) -> Result<Self, String> {
-        let here = format!("to{number}");
-        let other = self.linked(&here)?;
-        for (host, link, last) in [(self, here.as_str(), 1), (&other, "uplink", 2)] {
+    pub fn add_node(&self, number: usize) -> Result<Self, String> {
+        let device = format!("to{number}");
+        let other = self.add_veth_peer(&device)?;
+        for (host, link, last) in [(self, device.as_str(), 1), (&other, "uplink", 2)] {
             let address = format!("addr add 10.77.{number}.{last}/24 dev {link}");
             host.run("ip", &address)?;
             host.run("ip", &format!("link set {link} up"))?;
@@ -92,18 +92,18 @@ impl Namespace {
     }
 
     /// Lets joined networks reach each other through this one.
-    pub fn forward(&self, joined: &Self, number: usize) -> Result<(), String> {
+    pub fn enable_forwarding(&self, node: &Self, number: usize) -> Result<(), String> {
         let mut allow = self.command("sh");
         allow.args(["-c", "echo 1 > /proc/sys/net/ipv4/ip_forward"]);
         let allowed = allow.output().map_err(|error| error.to_string())?;
         if !allowed.status.success() {
-            let why = String::from_utf8_lossy(&allowed.stderr).into_owned();
-            return Err(format!("networks cannot be joined: {why}"));
+            let reason = String::from_utf8_lossy(&allowed.stderr).into_owned();
+            return Err(format!("networks cannot be joined: {reason}"));
         }
         // What is on the way to itself stays inside.
-        joined.run("ip", "link set lo up")?;
+        node.run("ip", "link set lo up")?;
         let route = format!("route add 10.77.0.0/16 via 10.77.{number}.1 metric 100");
-        joined.run("ip", &route)
+        node.run("ip", &route)
     }
 
     /// The process number of the holder, by which other programs name the namespace.
@@ -115,7 +115,7 @@ impl Namespace {
     /// A program inside; `nsenter` becomes that program, in the same process.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("nsenter");
-        command.args(&self.users).arg(self.kind.flag());
+        command.args(&self.userns_flags).arg(self.kind.flag());
         command.args(["--target", &self.pid().to_string(), "--"]);
         command.arg(program);
         command
@@ -125,8 +125,10 @@ impl Namespace {
     pub fn run(&self, program: &str, arguments: &str) -> Result<(), String> {
         let mut command = self.command(program);
         command.args(arguments.split_whitespace());
-        let failed = |why| format!("{program} {arguments}: {why}");
-        let output = command.output().map_err(|why| failed(why.to_string()))?;
+        let failed = |reason| format!("{program} {arguments}: {reason}");
+        let output = command
+            .output()
+            .map_err(|reason| failed(reason.to_string()))?;
         if output.status.success() {
             return Ok(());
         }
@@ -149,7 +151,7 @@ impl Drop for Namespace {
 }
 
 /// Starts the process that holds what `unshare` makes; returns when it is made.
-fn hold(kind: Kind, mut unshare: Command) -> Result<Child, String> {
+fn spawn_holder(kind: Kind, mut unshare: Command) -> Result<Child, String> {
     if kind == Kind::Mounts {
         unshare.args(["--propagation", "private"]);
     }
@@ -169,14 +171,14 @@ fn hold(kind: Kind, mut unshare: Command) -> Result<Child, String> {
     if written.is_ok() && read.is_ok() && line == "made\n" {
         return Ok(holder);
     }
-    let ended = holder
+    let exit = holder
         .wait_with_output()
         .map_err(|error| error.to_string())?;
-    Err(String::from_utf8_lossy(&ended.stderr).into_owned())
+    Err(String::from_utf8_lossy(&exit.stderr).into_owned())
 }
 
 /// The flags by which `nsenter` joins the users' namespace of `holder`.
-fn enter_users(holder: &Child) -> Vec<String> {
-    let users = format!("--user=/proc/{}/ns/user", holder.id());
-    vec![users, "--preserve-credentials".to_owned()]
+fn userns_flags(holder: &Child) -> Vec<String> {
+    let userns_flags = format!("--user=/proc/{}/ns/user", holder.id());
+    vec![userns_flags, "--preserve-credentials".to_owned()]
 }

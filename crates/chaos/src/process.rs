@@ -13,7 +13,7 @@ use anyhow::{Context, Result};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::worker::Order;
+use crate::worker::Directive;
 
 /// A process that was started, and is killed when this is dropped.
 #[derive(Debug)]
@@ -22,12 +22,15 @@ pub(crate) struct Process(Child);
 impl Process {
     /// Starts `command` with its errors in the file `errors`; returns what it says, too. Must be called by the
     /// main thread: the kernel ends the process when the thread that started it ends.
-    fn start(command: &mut Command, errors: &Path) -> Result<(Self, BufReader<ChildStdout>)> {
-        let errors = OpenOptions::new().append(true).create(true).open(errors)?;
+    fn start(command: &mut Command, stderr_path: &Path) -> Result<(Self, BufReader<ChildStdout>)> {
+        let stderr = OpenOptions::new()
+            .append(true)
+            .create(true)
+            .open(stderr_path)?;
         let mut child = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(errors)
+            .stderr(stderr)
             // Ctrl-C on the terminal is the conductor's alone.
             .process_group(0)
             .spawn()
@@ -43,7 +46,7 @@ impl Process {
     }
 
     /// How it ended, if it did.
-    pub(crate) fn ended(&mut self) -> Result<Option<ExitStatus>> {
+    pub(crate) fn try_wait(&mut self) -> Result<Option<ExitStatus>> {
         Ok(self.0.try_wait()?)
     }
 }
@@ -58,22 +61,22 @@ impl Drop for Process {
 
 /// A page server.
 #[derive(Debug)]
-pub(crate) struct Server {
+pub(crate) struct ServerProcess {
     pub(crate) process: Process,
     output: BufReader<ChildStdout>,
 }
 
-impl Server {
+impl ServerProcess {
     /// Starts it.
-    pub(crate) fn start(command: &mut Command, errors: &Path) -> Result<Self> {
+    pub(crate) fn start(command: &mut Command, stderr_path: &Path) -> Result<Self> {
         command.arg(format!("--supervisor={}", std::process::id()));
         command.arg("--json");
-        let (process, output) = Process::start(command, errors)?;
+        let (process, output) = Process::start(command, stderr_path)?;
         Ok(Self { process, output })
     }
 
     /// Waits until it is ready; returns where it listens for TCP.
-    pub(crate) fn wait(&mut self) -> Result<SocketAddr> {
+    pub(crate) fn wait_ready(&mut self) -> Result<SocketAddr> {
         let mut line = String::new();
         self.output.read_line(&mut line)?;
         tcp_address(&line).with_context(|| format!("the page server did not get ready: '{line}'"))
@@ -89,40 +92,44 @@ fn tcp_address(ready: &str) -> Option<SocketAddr> {
 
 /// A worker.
 #[derive(Debug)]
-pub(crate) struct Member {
+pub(crate) struct WorkerProcess {
     pub(crate) process: Process,
-    orders: ChildStdin,
-    said: Arc<Mutex<String>>,
+    stdin: ChildStdin,
+    last_line: Arc<Mutex<String>>,
 }
 
-impl Member {
+impl WorkerProcess {
     /// Starts one.
-    pub(crate) fn start(command: &mut Command, errors: &Path) -> Result<Self> {
-        let (mut process, output) = Process::start(command, errors)?;
-        let orders = process.0.stdin.take().context("standard input is piped")?;
-        let said = Arc::<Mutex<String>>::default();
-        let heard = Arc::clone(&said);
+    pub(crate) fn start(command: &mut Command, stderr_path: &Path) -> Result<Self> {
+        let (mut process, output) = Process::start(command, stderr_path)?;
+        let stdin = process.0.stdin.take().context("standard input is piped")?;
+        let last_line = Arc::<Mutex<String>>::default();
+        let shared = Arc::clone(&last_line);
         thread::Builder::new()
             .name("lines".to_owned())
             .spawn(move || {
                 for line in output.lines().map_while(Result::ok) {
-                    *heard.lock().unwrap_or_else(PoisonError::into_inner) = line;
+                    *shared.lock().unwrap_or_else(PoisonError::into_inner) = line;
                 }
             })?;
         Ok(Self {
             process,
-            orders,
-            said,
+            stdin,
+            last_line,
         })
     }
 
     /// Tells it what to do. One that has ended hears nothing, which is noticed elsewhere.
-    pub(crate) fn tell(&mut self, order: Order) {
-        let _ = writeln!(self.orders, "{}", order.word());
+    pub(crate) fn send(&mut self, directive: Directive) {
+        let _ = writeln!(self.stdin, "{}", directive.as_str());
     }
 
     /// Whether it has come to what it was told last.
-    pub(crate) fn has_come_to(&self, order: Order) -> bool {
-        *self.said.lock().unwrap_or_else(PoisonError::into_inner) == order.word()
+    pub(crate) fn has_acked(&self, directive: Directive) -> bool {
+        *self
+            .last_line
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            == directive.as_str()
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::plan::Direction;
 
 /// How often a copying thread looks whether it may go on.
-const PERIOD: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// What becomes of what is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub(crate) enum Mode {
     /// It waits.
     Stall(Direction),
     /// It is lost. Whoever ends this must hang up: a stream with a hole is none.
-    Lose(Direction),
+    Discard(Direction),
     /// Nobody can connect.
     Refuse,
 }
@@ -75,7 +75,7 @@ impl Proxy {
     }
 
     /// Closes the connection under both ends.
-    pub(crate) fn hang_up(&self) {
+    pub(crate) fn disconnect(&self) {
         for stream in lock(&self.state).open.drain(..) {
             // It may have been closed by its end.
             let _ = stream.shutdown(Shutdown::Both);
@@ -99,11 +99,11 @@ fn connect(worker: TcpStream, state: &Arc<Mutex<State>>) {
     let Ok(server) = TcpStream::connect_timeout(&server, Duration::from_secs(1)) else {
         return;
     };
-    let ways = [
-        (&worker, &server, Direction::FromMember),
-        (&server, &worker, Direction::ToMember),
+    let directions = [
+        (&worker, &server, Direction::Outbound),
+        (&server, &worker, Direction::Inbound),
     ];
-    for (from, to, direction) in ways {
+    for (from, to, direction) in directions {
         // Frames are small, and each must go at once.
         let _ = from.set_nodelay(true);
         let (Ok(from), Ok(to), Ok(open)) = (from.try_clone(), to.try_clone(), from.try_clone())
@@ -129,16 +129,16 @@ fn copy(mut from: TcpStream, mut to: TcpStream, direction: Direction, state: &Mu
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,
             Err(_) => break,
         };
-        let hindered = |by| by == direction || by == Direction::Both;
-        let lost = loop {
+        let is_affected = |by| by == direction || by == Direction::Both;
+        let discarded = loop {
             match lock(state).mode {
-                Mode::Stall(by) if hindered(by) => {}
-                Mode::Lose(by) => break hindered(by),
+                Mode::Stall(by) if is_affected(by) => {}
+                Mode::Discard(by) => break is_affected(by),
                 _ => break false,
             }
-            thread::sleep(PERIOD);
+            thread::sleep(POLL_INTERVAL);
         };
-        if !lost && to.write_all(&buffer[..count]).is_err() {
+        if !discarded && to.write_all(&buffer[..count]).is_err() {
             break;
         }
     }
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     /// A proxy and the two ends of a connection through it.
-    fn joined() -> (Proxy, TcpStream, TcpStream) {
+    fn connected_pair() -> (Proxy, TcpStream, TcpStream) {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let proxy = Proxy::start(server.local_addr().unwrap()).unwrap();
         let worker = TcpStream::connect(proxy.address()).unwrap();
@@ -165,13 +165,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_stalled_arrives_later_and_what_is_lost_never() {
-        let (proxy, mut worker, mut server) = joined();
+    fn stall_delays_bytes_and_discard_drops_them() {
+        let (proxy, mut worker, mut server) = connected_pair();
         let mut byte = [0];
         worker.write_all(&[1]).unwrap();
         server.read_exact(&mut byte).unwrap();
 
-        proxy.set_mode(Mode::Stall(Direction::FromMember));
+        proxy.set_mode(Mode::Stall(Direction::Outbound));
         worker.write_all(&[2]).unwrap();
         server.write_all(&[3]).unwrap();
         assert!(server.read_exact(&mut byte).is_err());
@@ -181,10 +181,10 @@ mod tests {
         server.read_exact(&mut byte).unwrap();
         assert_eq!(byte, [2]);
 
-        proxy.set_mode(Mode::Lose(Direction::Both));
+        proxy.set_mode(Mode::Discard(Direction::Both));
         worker.write_all(&[4]).unwrap();
         assert!(server.read_exact(&mut byte).is_err());
-        proxy.hang_up();
+        proxy.disconnect();
         assert_eq!(server.read(&mut byte).unwrap(), 0);
         assert_eq!(worker.read(&mut byte).unwrap(), 0);
     }

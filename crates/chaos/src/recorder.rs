@@ -6,14 +6,14 @@ use std::rc::Rc;
 
 use plurix::{ErrorKind, Plain, Ptr, Result, Station, Transaction};
 
-use crate::history::{Attempt, Entry, Journal, Purpose, Step, now_ns};
+use crate::history::{Access, Attempt, Entry, HistoryWriter, TransactionKind, now_ns};
 
 /// A running transaction whose accesses to words are noted.
 pub(crate) struct Recorder<'a, 's> {
     /// For what is not noted.
     pub(crate) tx: &'a mut Transaction<'s>,
-    steps: Rc<RefCell<Vec<Step>>>,
-    journal: Journal,
+    accesses: Rc<RefCell<Vec<Access>>>,
+    history: HistoryWriter,
     number: u64,
 }
 
@@ -21,24 +21,24 @@ impl Recorder<'_, '_> {
     /// Reads a word.
     pub(crate) fn get(&self, at: Ptr<u64>) -> Result<u64> {
         let value = *self.tx.get(at)?;
-        self.note(Step::Read(at.offset(), value));
+        self.record(Access::Read(at.offset(), value));
         Ok(value)
     }
 
     /// Writes a word without looking at it.
     pub(crate) fn set(&mut self, at: Ptr<u64>, value: u64) -> Result<()> {
         self.tx.set(at, value)?;
-        self.note(Step::Write(at.offset(), value));
+        self.record(Access::Write(at.offset(), value));
         Ok(())
     }
 
     /// Adds to a word, round the end of the numbers if need be.
-    pub(crate) fn add(&mut self, at: Ptr<u64>, more: u64) -> Result<()> {
+    pub(crate) fn add(&mut self, at: Ptr<u64>, delta: u64) -> Result<()> {
         let value = self.tx.get_mut(at)?;
         let before = *value;
-        *value = before.wrapping_add(more);
-        self.note(Step::Read(at.offset(), before));
-        self.note(Step::Write(at.offset(), before.wrapping_add(more)));
+        *value = before.wrapping_add(delta);
+        self.record(Access::Read(at.offset(), before));
+        self.record(Access::Write(at.offset(), before.wrapping_add(delta)));
         Ok(())
     }
 
@@ -47,7 +47,7 @@ impl Recorder<'_, '_> {
         self.tx.set(at, value)?;
         for word in words_of(at) {
             let value = *self.tx.get(word)?;
-            self.note(Step::Write(word.offset(), value));
+            self.record(Access::Write(word.offset(), value));
         }
         Ok(())
     }
@@ -61,22 +61,22 @@ impl Recorder<'_, '_> {
     }
 
     /// Leaves a line in the history once the transaction has happened.
-    pub(crate) fn effect(&mut self) {
-        let (journal, attempt) = (self.journal.clone(), self.number);
+    pub(crate) fn record_on_commit(&mut self) {
+        let (history, attempt) = (self.history.clone(), self.number);
         self.tx.on_commit(move || {
-            journal.happened(attempt);
-            journal.write(&Entry::Effect { attempt });
+            history.record_effect(attempt);
+            history.write(&Entry::Effect { attempt });
         });
     }
 
     /// Notes that something is in the heap that nobody put there. It is a violation even if this
     /// attempt comes to nothing: no attempt sees what never was.
-    pub(crate) fn broken(&self, what: String) {
-        self.journal.write(&Entry::Broken { what });
+    pub(crate) fn report_corruption(&self, description: String) {
+        self.history.write(&Entry::Corruption { description });
     }
 
-    fn note(&self, step: Step) {
-        self.steps.borrow_mut().push(step);
+    fn record(&self, access: Access) {
+        self.accesses.borrow_mut().push(access);
     }
 }
 
@@ -87,62 +87,62 @@ fn words_of<T: Plain>(at: Ptr<T>) -> impl Iterator<Item = Ptr<u64>> {
 }
 
 /// Runs one attempt of `transaction`, and writes it down before it can ask to commit.
-pub(crate) fn attempt<R>(
-    journal: &Journal,
+pub(crate) fn run_attempt<R>(
+    history: &HistoryWriter,
     tx: &mut Transaction<'_>,
-    (purpose, transaction, asked): (Purpose, u64, Option<u64>),
+    (kind, transaction, latest_requested_at): (TransactionKind, u64, Option<u64>),
     body: &mut dyn FnMut(&mut Recorder<'_, '_>) -> Result<R>,
 ) -> Result<R> {
     let (id, snapshot) = (tx.id(), tx.snapshot());
-    let steps = Rc::new(RefCell::new(Vec::new()));
-    let number = journal.begin_attempt();
+    let accesses = Rc::new(RefCell::new(Vec::new()));
+    let number = history.begin_attempt();
     let result = body(&mut Recorder {
         tx,
-        steps: Rc::clone(&steps),
-        journal: journal.clone(),
+        accesses: Rc::clone(&accesses),
+        history: history.clone(),
         number,
     });
-    journal.write(&Entry::Attempt(Attempt {
+    history.write(&Entry::Attempt(Attempt {
         number,
         transaction,
-        purpose,
-        asked,
+        kind,
+        latest_requested_at,
         at: now_ns(),
-        whole: result.is_ok(),
+        completed: result.is_ok(),
         incarnation: id.incarnation.0,
         sequence: id.sequence.0,
         snapshot: snapshot.0,
-        steps: steps.take(),
+        accesses: accesses.take(),
     }));
     result
 }
 
 /// Runs a transaction and writes down how it ended.
-pub(crate) fn transaction<R>(
-    journal: &Journal,
+pub(crate) fn run_transaction<R>(
+    history: &HistoryWriter,
     station: &mut Station,
-    purpose: Purpose,
-    asked: Option<u64>,
+    kind: TransactionKind,
+    latest_requested_at: Option<u64>,
     mut body: impl FnMut(&mut Recorder<'_, '_>) -> Result<R>,
 ) -> Result<R> {
-    let transaction = journal.begin_transaction();
+    let transaction = history.begin_transaction();
     let commits = station.statistics().commits;
-    let what = (purpose, transaction, asked);
-    let result = station.transaction(|tx| attempt(journal, tx, what, &mut body));
-    let attempt = journal.last_attempt();
+    let label = (kind, transaction, latest_requested_at);
+    let result = station.transaction(|tx| run_attempt(history, tx, label, &mut body));
+    let attempt = history.last_attempt();
     match &result {
         Ok(_) => {
             let statistics = station.statistics();
             let number = (statistics.commits > commits).then_some(statistics.last_commit.0);
             let at = now_ns();
-            journal.write(&Entry::Done {
+            history.write(&Entry::Done {
                 attempt,
                 at,
                 number,
             });
         }
         Err(error) if matches!(error.kind(), ErrorKind::OutcomeUnknown) => {
-            journal.write(&Entry::Unknown { attempt });
+            history.write(&Entry::Unknown { attempt });
         }
         Err(_) => {}
     }

@@ -18,16 +18,16 @@ use plurix::net::{Address, Credentials, Secret};
 use plurix::{ErrorKind, Options, Station};
 use rustix::process::{Signal, set_parent_process_death_signal};
 
-use crate::history::Journal;
+use crate::history::HistoryWriter;
 use crate::tables::Tables;
-use crate::workload::{Program, Task};
+use crate::workload::{ChaosTask, Workload};
 
 /// A page server that cannot be joined for so long will never be there.
-const JOINING_MAX: Duration = Duration::from_secs(30);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause between two attempts to join.
-const JOINING_PAUSE: Duration = Duration::from_millis(50);
+const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a paused worker looks for orders.
-const ORDERS_PERIOD: Duration = Duration::from_millis(5);
+const DIRECTIVE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How a worker is started.
 #[derive(Debug, Args)]
@@ -64,26 +64,26 @@ pub struct Worker {
 /// What a worker is told to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Order {
+pub enum Directive {
     /// Begin nothing new.
     Pause,
     /// Work.
-    Go,
+    Run,
     /// Finish all activities and catch up.
     Drain,
     /// Leave the cluster and end.
     Stop,
 }
 
-impl Order {
-    const ALL: [Self; 4] = [Self::Pause, Self::Go, Self::Drain, Self::Stop];
+impl Directive {
+    const ALL: [Self; 4] = [Self::Pause, Self::Run, Self::Drain, Self::Stop];
 
     /// As it is told.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Pause => "pause",
-            Self::Go => "go",
+            Self::Run => "go",
             Self::Drain => "drain",
             Self::Stop => "stop",
         }
@@ -95,31 +95,32 @@ impl Worker {
     pub fn run(self) -> Result<()> {
         // Whatever happens to who started it, nothing stays behind.
         set_parent_process_death_signal(Some(Signal::KILL))?;
-        let orders = listen()?;
-        let journal = Journal::create(&self.history).context("cannot begin the history")?;
+        let current = spawn_stdin_reader()?;
+        let history = HistoryWriter::create(&self.history).context("cannot begin the history")?;
         let mut station = self.join()?;
-        let tables = Tables::find(&mut station)?;
-        Task::register(&mut station, &journal, tables);
-        let mut program = Program::new(self.seed, self.station, self.life, journal.clone(), tables);
+        let tables = Tables::open(&mut station)?;
+        ChaosTask::register(&mut station, &history, tables);
+        let mut workload =
+            Workload::new(self.seed, self.station, self.life, history.clone(), tables);
         println!("joined");
-        let mut told = None;
+        let mut acked = None;
         loop {
-            let order = Order::ALL[usize::from(orders.load(Ordering::Acquire))];
-            let worked = match order {
-                Order::Stop => return Ok(()),
-                Order::Go => self.work(&mut program, &mut station),
-                Order::Drain if told != Some(order) => program
+            let directive = Directive::ALL[usize::from(current.load(Ordering::Acquire))];
+            let result = match directive {
+                Directive::Stop => return Ok(()),
+                Directive::Run => self.work(&mut workload, &mut station),
+                Directive::Drain if acked != Some(directive) => workload
                     .drain(&mut station)
-                    .and_then(|()| program.audit(&mut station, true)),
-                Order::Drain | Order::Pause => {
-                    thread::sleep(ORDERS_PERIOD);
+                    .and_then(|()| workload.audit(&mut station, true)),
+                Directive::Drain | Directive::Pause => {
+                    thread::sleep(DIRECTIVE_POLL_INTERVAL);
                     Ok(())
                 }
             };
-            match worked {
-                Ok(()) if told != Some(order) => {
-                    println!("{}", order.word());
-                    told = Some(order);
+            match result {
+                Ok(()) if acked != Some(directive) => {
+                    println!("{}", directive.as_str());
+                    acked = Some(directive);
                 }
                 Ok(()) => {}
                 // The station has a new life, unless it was cut off for good.
@@ -129,11 +130,11 @@ impl Worker {
         }
     }
 
-    fn work(&self, program: &mut Program, station: &mut Station) -> plurix::Result<()> {
+    fn work(&self, workload: &mut Workload, station: &mut Station) -> plurix::Result<()> {
         let begin = Instant::now();
-        program.step(station)?;
-        let due = Duration::from_secs(1) / u32::try_from(self.rate.max(1)).unwrap_or(u32::MAX);
-        thread::sleep(due.saturating_sub(begin.elapsed()));
+        workload.step(station)?;
+        let period = Duration::from_secs(1) / u32::try_from(self.rate.max(1)).unwrap_or(u32::MAX);
+        thread::sleep(period.saturating_sub(begin.elapsed()));
         Ok(())
     }
 
@@ -144,7 +145,7 @@ impl Worker {
             let mut options = Options::default();
             options.station = Some(self.station);
             options.join_timeout = Duration::ZERO;
-            options.shared_memory = !self.socket_alone;
+            options.shm_transport = !self.socket_alone;
             if let Some(keys) = &self.keys {
                 options.credentials = Credentials::from_dir(keys)?;
             }
@@ -153,31 +154,36 @@ impl Worker {
                 Ok(station) => return Ok(station),
                 Err(error) => error,
             };
-            let passes = matches!(
+            let is_transient = matches!(
                 error.kind(),
                 // A predecessor behind a broken link is noticed when it has been silent for long.
-                ErrorKind::Connect(_) | ErrorKind::Gone { .. } | ErrorKind::Refused(_)
+                ErrorKind::Connect(_) | ErrorKind::ServerUnreachable { .. } | ErrorKind::Refused(_)
             );
-            if !passes || begin.elapsed() > JOINING_MAX {
+            if !is_transient || begin.elapsed() > JOIN_TIMEOUT {
                 bail!("cannot join: {error}");
             }
-            thread::sleep(JOINING_PAUSE);
+            thread::sleep(JOIN_RETRY_INTERVAL);
         }
     }
 }
 
 /// Hears orders, one a line; whoever gives them ends the process by ending the lines.
-fn listen() -> Result<Arc<AtomicU8>> {
-    let orders = Arc::new(AtomicU8::new(Order::Pause as u8));
-    let heard = Arc::clone(&orders);
+fn spawn_stdin_reader() -> Result<Arc<AtomicU8>> {
+    let current = Arc::new(AtomicU8::new(Directive::Pause as u8));
+    let shared = Arc::clone(&current);
     thread::Builder::new()
         .name("orders".to_owned())
         .spawn(move || {
             for line in std::io::stdin().lock().lines().map_while(Result::ok) {
-                let order = Order::ALL.into_iter().find(|order| order.word() == line);
-                heard.store(order.unwrap_or(Order::Stop) as u8, Ordering::Release);
+                let directive = Directive::ALL
+                    .into_iter()
+                    .find(|directive| directive.as_str() == line);
+                shared.store(
+                    directive.unwrap_or(Directive::Stop) as u8,
+                    Ordering::Release,
+                );
             }
-            heard.store(Order::Stop as u8, Ordering::Release);
+            shared.store(Directive::Stop as u8, Ordering::Release);
         })?;
-    Ok(orders)
+    Ok(current)
 }

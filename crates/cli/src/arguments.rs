@@ -11,11 +11,11 @@ use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand}
 use plurix::net::Address;
 use plurix_apps::AppCommand;
 
-use crate::logging::Logging;
+use crate::logging::LogArgs;
 use crate::{
-    USAGE, activities, checkpoint, compare, conflicts, estimate, keys, members, output,
-    page_server, pages, programs, record, restore, roots, run, shell, shutdown, simulate, station,
-    status, top, witness,
+    EXIT_USAGE, checkpoint, compare, conflicts, estimate, jobs, keys, man_and_completions, members,
+    output, page_server, pages, record, restore, roots, run, shutdown, simulate, station, status,
+    tasks, top, witness,
 };
 
 const EXAMPLES: &str = "\
@@ -49,7 +49,7 @@ struct Arguments {
     #[command(subcommand)]
     command: Command,
     #[command(flatten)]
-    logging: Logging,
+    logging: LogArgs,
 }
 
 #[derive(Debug, Subcommand)]
@@ -71,7 +71,7 @@ pub(crate) enum Command {
     /// Show what the pages of a heap are, and who holds them.
     Pages(pages::Options),
     /// Show which activities wait, run, and have failed.
-    Activities(activities::Options),
+    Activities(tasks::Options),
     /// Take, look at, move and remove checkpoints of a heap.
     #[command(alias = "checkpoints")]
     Checkpoint(checkpoint::Options),
@@ -94,24 +94,24 @@ pub(crate) enum Command {
     /// Tell a page server to end in order; its stations end too.
     Shutdown(shutdown::Options),
     /// Bring a program into the heap, where stations run it, and return its number.
-    Submit(programs::SubmitOptions),
+    Submit(jobs::SubmitOptions),
     /// Show the programs of a heap, and what has become of them.
-    Programs(programs::ProgramsOptions),
+    Programs(jobs::JobsOptions),
     /// Print what a program has printed.
-    Output(programs::OutputOptions),
+    Output(jobs::LogsOptions),
     /// End a program, wherever it runs.
-    Cancel(programs::CancelOptions),
+    Cancel(jobs::CancelOptions),
     /// Print a script with which a shell completes the command.
-    Completions(shell::CompletionsOptions),
+    Completions(man_and_completions::CompletionsOptions),
     /// Write manual pages of all commands.
-    Man(shell::ManOptions),
+    Man(man_and_completions::ManOptions),
     /// Supervise one host of `plurix run --hosts`.
     #[command(hide = true)]
     Agent(run::hosts::agent::Options),
 }
 
 /// The grammar itself, for those who describe it.
-pub(crate) fn grammar() -> clap::Command {
+pub(crate) fn definition() -> clap::Command {
     accept_any_socket_path(Arguments::command())
 }
 
@@ -137,8 +137,8 @@ fn accept_any_socket_path(command: clap::Command) -> clap::Command {
 /// Parses the command line. Whatever ends here has been printed.
 pub(crate) fn parse(
     arguments: impl IntoIterator<Item = OsString>,
-) -> Result<(Command, Logging), ExitCode> {
-    let grammar = grammar();
+) -> Result<(Command, LogArgs), ExitCode> {
+    let cli = definition();
     let mut arguments: Vec<OsString> = arguments.into_iter().collect();
     if arguments.get(1).is_some_and(|word| word == "replay") {
         match arguments.iter().position(|word| word == "--simulate") {
@@ -149,34 +149,34 @@ pub(crate) fn parse(
             None => arguments.insert(1, "run".into()),
         }
     }
-    let arguments = programs::sort_out(&grammar, arguments);
-    let parsed = grammar.try_get_matches_from(arguments);
+    let arguments = jobs::separate_program_args(&cli, arguments);
+    let parsed = cli.try_get_matches_from(arguments);
     let parsed = parsed.and_then(|matches| {
         let mut parsed = Arguments::from_arg_matches(&matches)?;
-        if let (Command::Run(options), Some((_, given))) =
+        if let (Command::Run(options), Some((_, run_matches))) =
             (&mut parsed.command, matches.subcommand())
         {
-            options.passed_on = run::PassedOn::of(given);
+            options.passed_on = run::ForwardedArgs::from_matches(run_matches);
         }
         Ok((parsed.command, parsed.logging))
     });
     parsed.map_err(|error| {
         if let Some(app) = unknown_app(&error) {
             let apps = AppCommand::NAMES.join(", ");
-            output::note(format_args!(
+            output::eprint_line(format_args!(
                 "error: there is no app '{app}'; the apps are: {apps} (see 'plurix run --help')"
             ));
-            return ExitCode::from(USAGE);
+            return ExitCode::from(EXIT_USAGE);
         }
         // A closed stdout is no reason to fail.
         let _ = error.print();
-        ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(USAGE))
+        ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(EXIT_USAGE))
     })
 }
 
 /// The options of `A` that were given to one command, for another one that takes them, too.
-pub(crate) fn given<A: Args>(matches: &ArgMatches) -> Vec<OsString> {
-    let mut given = Vec::new();
+pub(crate) fn explicit_args<A: Args>(matches: &ArgMatches) -> Vec<OsString> {
+    let mut args = Vec::new();
     for option in A::augment_args(clap::Command::new("")).get_arguments() {
         let (id, name) = (
             option.get_id().as_str(),
@@ -191,10 +191,10 @@ pub(crate) fn given<A: Args>(matches: &ArgMatches) -> Vec<OsString> {
                 argument.push("=");
                 argument.push(value);
             }
-            given.push(argument);
+            args.push(argument);
         }
     }
-    given
+    args
 }
 
 /// The name given as an app, if that is what is wrong.
@@ -212,12 +212,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_grammar_has_no_contradictions() {
+    fn clap_definition_is_valid() {
         Arguments::command().debug_assert();
     }
 
     #[test]
-    fn options_of_run_may_stand_before_or_after_the_app() {
+    fn run_options_are_accepted_before_and_after_the_app() {
         for line in [
             "plurix run --stations 3 --kill 2@1s bank",
             "plurix run bank --stations 3 --kill 2@1s",
@@ -232,25 +232,25 @@ mod tests {
     }
 
     #[test]
-    fn a_run_passes_on_what_its_members_take() {
+    fn run_forwards_member_options() {
         let line =
             "plurix run --log info --every 64MiB bank --preload --keys k --restore --stations 3";
         let (command, _) = parse(line.split(' ').map(OsString::from)).unwrap();
         let Command::Run(options) = command else {
             panic!("{line}")
         };
-        let passed_on = options.passed_on;
+        let forwarded = options.passed_on;
         assert_eq!(
-            passed_on.settings,
+            forwarded.settings,
             ["--keys=k", "--every=64MiB", "--preload"]
         );
-        assert_eq!(passed_on.protection, ["--keys=k"]);
-        assert_eq!(passed_on.restore, ["--restore=newest"]);
-        assert_eq!(passed_on.logging, ["--log=info"]);
+        assert_eq!(forwarded.security, ["--keys=k"]);
+        assert_eq!(forwarded.restore, ["--restore=newest"]);
+        assert_eq!(forwarded.logging, ["--log=info"]);
     }
 
     #[test]
-    fn wrong_usage_is_told_apart_from_failure() {
+    fn invalid_usage_exits_with_usage_code() {
         for line in [
             "plurix",
             "plurix fly",
@@ -268,7 +268,7 @@ mod tests {
             "plurix status --join 127.0.0.1:7700 --log fly",
         ] {
             let code = parse(line.split(' ').map(OsString::from)).unwrap_err();
-            assert_eq!(code, ExitCode::from(USAGE), "{line}");
+            assert_eq!(code, ExitCode::from(EXIT_USAGE), "{line}");
         }
     }
 }

@@ -9,12 +9,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
-use plurix_compare::{Cell, Estimated, Journal, Machine, Outcome, Plan, Study, write_page};
+use plurix_compare::{
+    Configuration, Journal, Machine, Outcome, Plan, Simulation, Study, render_report,
+};
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::checkpoint::{calendar, showing};
+use crate::checkpoint::{calendar, with_progress};
 use crate::units::parse_duration;
 use crate::{Exit, output, signals};
 
@@ -30,12 +32,12 @@ Examples:
 /// What prints a page without a window.
 const BROWSERS: [&str; 4] = ["chromium", "chromium-browser", "google-chrome", "chrome"];
 /// Longer than any program of a plan should take.
-const RUN_MAX: &str = "--timeout=10min";
+const RUN_TIMEOUT_ARG: &str = "--timeout=10min";
 /// What is estimated of recorded programs; the report says it in words.
 const CHECKPOINTS: u32 = 20;
-const DEATHS: u32 = 100;
+const FAILURES: u32 = 100;
 /// Between stations of one machine: a raw round trip over a Unix socket (docs/measurements/transactions.md), and about what that carries.
-const NEAR: [&str; 2] = ["--round-trip=3us", "--bandwidth=2GiB"];
+const LOCAL_NETWORK_ARGS: [&str; 2] = ["--round-trip=3us", "--bandwidth=2GiB"];
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -65,64 +67,66 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         })?,
     };
     if options.show {
-        output::line(text.trim_end());
+        output::print_line(text.trim_end());
         return Ok(Exit::Done);
     }
     let mut plan: Plan = text.parse()?;
     plan.rounds = options.rounds.unwrap_or(plan.rounds);
     let out = &options.out;
     fs::create_dir_all(out).with_context(|| format!("cannot make {}", out.display()))?;
-    keep_plan(out, &text)?;
+    save_or_check_plan(out, &text)?;
     let mut journal = Journal::open(&out.join("runs.jsonl"))?;
     let runner = Runner::start()?;
-    let is_whole = showing("comparing", |told| {
-        runner.run_all(&plan, &mut journal, told)
+    let is_complete = with_progress("comparing", |progress| {
+        runner.run_all(&plan, &mut journal, progress)
     })?;
-    let estimated = match is_whole {
-        true => showing("estimating", |told| runner.estimate_all(&plan, out, told))?,
+    let estimated = match is_complete {
+        true => with_progress("estimating", |progress| {
+            runner.estimate_all(&plan, out, progress)
+        })?,
         false => Vec::new(),
     };
-    let is_whole = is_whole && !runner.is_stopped.load(Ordering::Acquire);
+    let is_complete = is_complete && !runner.is_stopped.load(Ordering::Acquire);
     let page = out.join("report.html");
-    let report = write_page(&plan, journal.outcomes(), &estimated, &machine());
+    let report = render_report(&plan, journal.outcomes(), &estimated, &describe_machine());
     fs::write(&page, report)?;
-    journal.write_table(&out.join("runs.csv"))?;
+    journal.write_csv(&out.join("runs.csv"))?;
     #[cfg(feature = "parquet")]
     journal.write_parquet(&out.join("runs.parquet"))?;
-    let paper = print_page(&page)?;
-    let failed = journal.outcomes().iter().filter(|it| it.failure.is_some());
-    let told = json!({
+    let pdf = render_pdf(&page)?;
+    let failed = journal.outcomes().iter().filter(|it| it.error.is_some());
+    let summary = json!({
         "report": page,
-        "paper": paper,
+        "paper": pdf,
         "runs": journal.outcomes().len(),
         "failed": failed.count(),
-        "is_whole": is_whole,
+        "is_whole": is_complete,
     });
-    output::reply(options.json, &told, |told| {
-        output::line(format_args!(
+    output::print_result(options.json, &summary, |summary| {
+        output::print_line(format_args!(
             "{} runs, {} failed; the report is in {}",
-            told["runs"],
-            told["failed"],
+            summary["runs"],
+            summary["failed"],
             page.display()
         ));
-        if paper.is_none() {
-            output::note(
+        if pdf.is_none() {
+            output::eprint_line(
                 "no browser was found that could print it (chromium): there is no report.pdf",
             );
         }
     })?;
-    match is_whole {
+    match is_complete {
         true => Ok(Exit::Done),
         false => {
-            output::note("interrupted; the same command goes on");
+            output::eprint_line("interrupted; the same command goes on");
             Ok(Exit::Interrupted)
         }
     }
 }
 
 /// Has a browser print the report, if there is one; returns where.
-fn print_page(page: &Path) -> anyhow::Result<Option<PathBuf>> {
-    let paper = page.with_extension("pdf");
+fn render_pdf(page: &Path) -> anyhow::Result<Option<PathBuf>> {
+    let pdf = page.with_extension("pdf");
     let page = std::path::absolute(page)?;
     let profile = tempfile::tempdir()?;
     // As root it does not start with its sandbox.
@@ -141,26 +145,26 @@ fn print_page(page: &Path) -> anyhow::Result<Option<PathBuf>> {
             .arg(format!("--user-data-dir={}", profile.path().display()))
             .arg(format!(
                 "--print-to-pdf={}",
-                std::path::absolute(&paper)?.display()
+                std::path::absolute(&pdf)?.display()
             ))
             .arg(format!("file://{}", page.display()))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .status();
-        if printed.is_ok_and(|status| status.success()) && paper.exists() {
-            return Ok(Some(paper));
+        if printed.is_ok_and(|status| status.success()) && pdf.exists() {
+            return Ok(Some(pdf));
         }
     }
     Ok(None)
 }
 
 /// A directory belongs to one plan: outcomes of two would not compare.
-fn keep_plan(out: &Path, text: &str) -> anyhow::Result<()> {
+fn save_or_check_plan(out: &Path, text: &str) -> anyhow::Result<()> {
     let file = out.join("plan.toml");
     match fs::read_to_string(&file) {
-        Ok(there) => ensure!(
-            there == text,
+        Ok(existing) => ensure!(
+            existing == text,
             "{} has another plan's runs; give another --out, or remove it",
             out.display()
         ),
@@ -177,7 +181,7 @@ fn keep_plan(out: &Path, text: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn machine() -> Machine {
+fn describe_machine() -> Machine {
     let model = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = model
         .lines()
@@ -193,7 +197,7 @@ fn machine() -> Machine {
             true => format!("{}, built with assertions", env!("CARGO_PKG_VERSION")),
             false => env!("CARGO_PKG_VERSION").to_owned(),
         },
-        date: calendar::date(now.unwrap_or_default()),
+        date: calendar::format_date(now.unwrap_or_default()),
     }
 }
 
@@ -202,22 +206,22 @@ struct Runner {
     plurix: PathBuf,
     is_stopped: Arc<AtomicBool>,
     /// The process that runs, or 0.
-    running: Arc<AtomicI32>,
+    child_pid: Arc<AtomicI32>,
 }
 
 impl Runner {
     fn start() -> anyhow::Result<Self> {
         let is_stopped = Arc::<AtomicBool>::default();
-        let running = Arc::<AtomicI32>::default();
-        let (stop, ends) = (Arc::clone(&is_stopped), Arc::clone(&running));
+        let child_pid = Arc::<AtomicI32>::default();
+        let (stop, pid) = (Arc::clone(&is_stopped), Arc::clone(&child_pid));
         signals::on_stop(move || {
             stop.store(true, Ordering::SeqCst);
-            end(&ends);
+            terminate_child(&pid);
         })?;
         Ok(Self {
             plurix: std::env::current_exe()?,
             is_stopped,
-            running,
+            child_pid,
         })
     }
 
@@ -226,9 +230,9 @@ impl Runner {
         &self,
         plan: &Plan,
         journal: &mut Journal,
-        told: &mut dyn FnMut(u64, u64),
+        progress: &mut dyn FnMut(u64, u64),
     ) -> anyhow::Result<bool> {
-        let all = u64::from(plan.rounds) * plan.round(0).len() as u64;
+        let total = u64::from(plan.rounds) * plan.round(0).len() as u64;
         let mut done = 0;
         for round in 0..plan.rounds {
             for cell in &plan.round(round) {
@@ -240,7 +244,7 @@ impl Runner {
                     journal.push(outcome)?;
                 }
                 done += 1;
-                told(done, all);
+                progress(done, total);
             }
         }
         Ok(true)
@@ -251,25 +255,30 @@ impl Runner {
         plan: &Plan,
         journal: &Journal,
         round: u32,
-        cell: &Cell,
+        cell: &Configuration,
     ) -> anyhow::Result<Outcome> {
-        let undisturbed = journal.find(round, &cell.undisturbed());
+        let failure_free = journal.find(round, &cell.without_failures());
         let mut arguments =
-            cell.arguments(undisturbed.map_or(0.0, |it| it.work_s), plan.seed, round);
+            cell.arguments(failure_free.map_or(0.0, |it| it.work_s), plan.seed, round);
         let expected = journal.checksum(&cell.program);
         arguments.extend(expected.map(|_| "--no-verify".to_owned()));
-        let every = cell
+        let interval = cell
             .checkpoints
             .as_ref()
-            .and_then(|it| parse_duration(&it.every).ok());
+            .and_then(|it| parse_duration(&it.interval).ok());
         let outcome = Outcome::new(
             round,
             cell,
-            every.unwrap_or_default().as_secs_f64(),
+            interval.unwrap_or_default().as_secs_f64(),
             &arguments,
         );
-        let result = self.run(arguments.iter().map(String::as_str).chain([RUN_MAX]))?;
-        Ok(outcome.with(result, expected))
+        let result = self.run(
+            arguments
+                .iter()
+                .map(String::as_str)
+                .chain([RUN_TIMEOUT_ARG]),
+        )?;
+        Ok(outcome.with_result(result, expected))
     }
 
     /// Records each program with as many workers as the plan says, and plays it with other ways to take checkpoints.
@@ -278,67 +287,69 @@ impl Runner {
         &self,
         plan: &Plan,
         out: &Path,
-        told: &mut dyn FnMut(u64, u64),
-    ) -> anyhow::Result<Vec<Estimated>> {
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> anyhow::Result<Vec<Simulation>> {
         let file = out.join("estimates.json");
-        let mut found: Vec<Estimated> = match fs::read(&file) {
-            Ok(found) => serde_json::from_slice(&found)
+        let mut results: Vec<Simulation> = match fs::read(&file) {
+            Ok(bytes) => serde_json::from_slice(&bytes)
                 .with_context(|| format!("cannot use {}; remove it", file.display()))?,
             Err(_) => Vec::new(),
         };
-        let wanted: Vec<_> = plan.studies.iter().flat_map(to_estimate).collect();
-        for (done, (case, arguments)) in wanted.iter().enumerate() {
-            told(done as u64, wanted.len() as u64);
-            if found.iter().any(|it| it.is_of(case)) {
+        let cases: Vec<_> = plan.studies.iter().flat_map(estimate_cases).collect();
+        for (done, (case, arguments)) in cases.iter().enumerate() {
+            progress(done as u64, cases.len() as u64);
+            if results.iter().any(|it| it.is_same_case(case)) {
                 continue;
             }
             let estimated = self.estimate(case, arguments)?;
             if self.is_stopped.load(Ordering::Acquire) {
-                return Ok(found);
+                return Ok(results);
             }
             match estimated {
                 Ok(estimated) => {
-                    found.push(estimated);
+                    results.push(estimated);
                     // As a whole, whenever this process ends.
                     let new = file.with_extension("new");
-                    fs::write(&new, serde_json::to_vec_pretty(&found)?)?;
+                    fs::write(&new, serde_json::to_vec_pretty(&results)?)?;
                     fs::rename(&new, &file)?;
                 }
-                Err(why) => output::note(format_args!(
-                    "{} is not estimated with {} stations: {why}",
+                Err(reason) => output::eprint_line(format_args!(
+                    "{} is not estimated with {} stations: {reason}",
                     case.program, case.stations
                 )),
             }
         }
-        Ok(found)
+        Ok(results)
     }
 
     /// Records a program and estimates what it would do, by commands of their own: so an interruption ends them at once.
     fn estimate(
         &self,
-        wanted: &Estimated,
+        case: &Simulation,
         arguments: &str,
-    ) -> anyhow::Result<Result<Estimated, String>> {
+    ) -> anyhow::Result<Result<Simulation, String>> {
         let directory = tempfile::tempdir()?;
         let trace = directory.path().join("trace");
         let out = format!("--out={}", trace.display());
-        let count = format!("--workers={}", wanted.stations);
-        let what = std::iter::once(&*wanted.program).chain(arguments.split_whitespace());
-        let record = ["record", &out, "--json"].into_iter().chain(what);
-        if let Err(why) = self.run(record.chain([&*count]))? {
-            return Ok(Err(why));
+        let count = format!("--workers={}", case.stations);
+        let program_args = std::iter::once(&*case.program).chain(arguments.split_whitespace());
+        let record = ["record", &out, "--json"].into_iter().chain(program_args);
+        if let Err(reason) = self.run(record.chain([&*count]))? {
+            return Ok(Err(reason));
         }
         let checkpoints = format!("--checkpoints={CHECKPOINTS}");
-        let deaths = format!("--deaths={DEATHS}");
+        let failures = format!("--deaths={FAILURES}");
         let trace = trace.to_string_lossy();
-        let network = NEAR.into_iter().filter(|_| wanted.is_near);
+        let network = LOCAL_NETWORK_ARGS
+            .into_iter()
+            .filter(|_| case.is_single_host);
         let speeds = self.run(["simulate", &trace, "--json"].into_iter().chain(network))?;
-        let estimates = self.run(["estimate", &trace, &checkpoints, &deaths, "--json"])?;
-        Ok(field(speeds, "speeds").and_then(|speeds| {
-            Ok(Estimated {
+        let estimates = self.run(["estimate", &trace, &checkpoints, &failures, "--json"])?;
+        Ok(json_field(speeds, "speeds").and_then(|speeds| {
+            Ok(Simulation {
                 speeds,
-                estimates: field(estimates, "estimates")?,
-                ..wanted.clone()
+                estimates: json_field(estimates, "estimates")?,
+                ..case.clone()
             })
         }))
     }
@@ -357,50 +368,61 @@ impl Runner {
             .stderr(Stdio::piped())
             .spawn()
             .context("cannot start a run")?;
-        self.running.store(child.id() as i32, Ordering::SeqCst);
+        self.child_pid.store(child.id() as i32, Ordering::SeqCst);
         if self.is_stopped.load(Ordering::SeqCst) {
             // Whoever wanted an end may have found nothing that runs.
-            end(&self.running);
+            terminate_child(&self.child_pid);
         }
-        let ended = child.wait_with_output();
-        self.running.store(0, Ordering::Release);
-        let ended = ended.context("cannot wait for a run")?;
-        let said = String::from_utf8_lossy(&ended.stderr);
-        let last = said.lines().last().unwrap_or("it said nothing").to_owned();
-        if !ended.status.success() {
+        let finished = child.wait_with_output();
+        self.child_pid.store(0, Ordering::Release);
+        let finished = finished.context("cannot wait for a run")?;
+        let stderr = String::from_utf8_lossy(&finished.stderr);
+        let last = stderr
+            .lines()
+            .last()
+            .unwrap_or("it said nothing")
+            .to_owned();
+        if !finished.status.success() {
             return Ok(Err(last));
         }
-        Ok(serde_json::from_slice(&ended.stdout).map_err(|_| last))
+        Ok(serde_json::from_slice(&finished.stdout).map_err(|_| last))
     }
 }
 
 /// Ends the process of this number, if there is one.
-fn end(running: &AtomicI32) {
-    if let Some(process) = Pid::from_raw(running.load(Ordering::SeqCst)) {
+fn terminate_child(child_pid: &AtomicI32) {
+    if let Some(process) = Pid::from_raw(child_pid.load(Ordering::SeqCst)) {
         // It may have ended just now.
         let _ = kill_process(process, Signal::TERM);
     }
 }
 
 /// A part of what a command has printed.
-fn field<T: DeserializeOwned>(printed: Result<Value, String>, name: &str) -> Result<T, String> {
+fn json_field<T: DeserializeOwned>(
+    printed: Result<Value, String>,
+    name: &str,
+) -> Result<T, String> {
     serde_json::from_value(printed?[name].take()).map_err(|error| error.to_string())
 }
 
 /// What is to be estimated of a study, without its figures, and the program's arguments: as many stations as it says, and as
 /// many as it really runs, to check the others by.
-fn to_estimate(study: &Study) -> Vec<(Estimated, &str)> {
-    let real = study.stations.iter().filter(|_| !study.estimate.is_empty());
-    let real = real.filter_map(|count| u16::try_from(*count).ok().filter(|count| *count > 1));
-    let far = study.estimate.iter().map(|count| (*count, false));
+fn estimate_cases(study: &Study) -> Vec<(Simulation, &str)> {
+    let measured = study
+        .stations
+        .iter()
+        .filter(|_| !study.simulated_stations.is_empty());
+    let measured =
+        measured.filter_map(|count| u16::try_from(*count).ok().filter(|count| *count > 1));
+    let simulated = study.simulated_stations.iter().map(|count| (*count, false));
     let mut all = Vec::new();
-    for (stations, is_near) in real.map(|count| (count, true)).chain(far) {
+    for (stations, is_local) in measured.map(|count| (count, true)).chain(simulated) {
         all.extend(study.programs.iter().map(|program| {
-            let estimated = Estimated {
+            let estimated = Simulation {
                 study: study.name.clone(),
                 program: program.name.clone(),
                 stations,
-                is_near,
+                is_single_host: is_local,
                 speeds: Vec::new(),
                 estimates: Vec::new(),
             };

@@ -9,11 +9,11 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use plurix::{Conflicts, LineConflicts, LineStation, Place};
+use plurix::{AddressInfo, CacheLineConflicts, Conflicts, StationConflicts};
 use serde::Serialize;
 
-use crate::observer::Target;
-use crate::units::show_duration;
+use crate::observer::ObserverArgs;
+use crate::units::format_duration;
 use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\
@@ -28,13 +28,13 @@ different bytes of it. Where 'reached from root X' is said to be a guess, someth
 a pointer to the block.";
 
 const PAGE_BYTES: u64 = 4096;
-const LINE_BYTES: u64 = 64;
+const CACHE_LINE_BYTES: u64 = 64;
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
     #[command(flatten)]
-    target: Target,
+    target: ObserverArgs,
     /// So many lines at most.
     #[arg(long, value_name = "N", default_value_t = 20)]
     limit: u32,
@@ -48,31 +48,31 @@ pub(crate) struct Options {
 
 #[derive(Debug, Serialize)]
 struct Output {
-    refused: u64,
+    rejected: u64,
     since_ms: u64,
-    lines: Vec<Line>,
+    cache_lines: Vec<ContendedLine>,
     advice: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
-struct Line {
+struct ContendedLine {
     #[serde(flatten)]
-    place: Place,
+    location: AddressInfo,
     page: u32,
-    line: u8,
+    cache_line: u8,
     count: u64,
     error: u64,
-    kind: Kind,
-    stations: Vec<Part>,
-    others: bool,
+    kind: ConflictKind,
+    stations: Vec<StationAccess>,
+    has_more_stations: bool,
 }
 
 /// What one station does there.
 #[derive(Debug, Serialize)]
-struct Part {
+struct StationAccess {
     station: u32,
-    refused: u64,
-    wrote: u64,
+    rejected: u64,
+    caused: u64,
     /// The bytes of the line that it writes, as ranges with their ends.
     bytes: Vec<(u32, u32)>,
 }
@@ -80,7 +80,7 @@ struct Part {
 /// Why a line is contended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-enum Kind {
+enum ConflictKind {
     /// Stations write the same bytes.
     SameBytes,
     /// Stations write different bytes of the line.
@@ -89,8 +89,8 @@ enum Kind {
     ReadWrite,
 }
 
-impl Kind {
-    fn of(stations: &[LineStation]) -> Self {
+impl ConflictKind {
+    fn classify(stations: &[StationConflicts]) -> Self {
         let writers = || stations.iter().filter(|station| station.bytes != 0);
         if writers().count() < 2 {
             return Self::ReadWrite;
@@ -119,19 +119,19 @@ impl Kind {
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let credentials = options.target.credentials()?;
     let address = options.target.address();
-    let found = plurix::conflicts(address, credentials.clone(), options.limit, options.reset)?;
-    let offsets: Vec<u64> = found.lines.iter().map(offset_of).collect();
-    let places = if offsets.is_empty() {
+    let conflicts = plurix::conflicts(address, credentials.clone(), options.limit, options.reset)?;
+    let offsets: Vec<u64> = conflicts.cache_lines.iter().map(offset_of).collect();
+    let locations = if offsets.is_empty() {
         Vec::new()
     } else {
-        options.target.observe()?.locate(&offsets)?
+        options.target.join_observer()?.locate(&offsets)?
     };
-    let output = Output::new(found, places);
-    output::reply(options.json, &output, show)
+    let output = Output::new(conflicts, locations);
+    output::print_result(options.json, &output, print_text)
 }
 
 /// Where a line begins; of its bytes, the first that somebody writes says which block it is about.
-fn offset_of(line: &LineConflicts) -> u64 {
+fn offset_of(line: &CacheLineConflicts) -> u64 {
     let bytes = line
         .stations
         .iter()
@@ -141,61 +141,69 @@ fn offset_of(line: &LineConflicts) -> u64 {
     } else {
         bytes.trailing_zeros()
     };
-    let line_begin = u64::from(line.page.0) * PAGE_BYTES + u64::from(line.line) * LINE_BYTES;
+    let line_begin =
+        u64::from(line.page.0) * PAGE_BYTES + u64::from(line.cache_line) * CACHE_LINE_BYTES;
     line_begin + u64::from(first)
 }
 
 impl Output {
-    fn new(found: Conflicts, places: Vec<Place>) -> Self {
-        let lines = found.lines.into_iter().zip(places);
-        let lines: Vec<_> = lines.map(|(line, place)| Line::new(&line, place)).collect();
+    fn new(conflicts: Conflicts, locations: Vec<AddressInfo>) -> Self {
+        let lines = conflicts.cache_lines.into_iter().zip(locations);
+        let lines: Vec<_> = lines
+            .map(|(line, location)| ContendedLine::new(&line, location))
+            .collect();
         Self {
-            refused: found.refused,
-            since_ms: found.since_ms,
+            rejected: conflicts.rejected,
+            since_ms: conflicts.since_ms,
             advice: advice(&lines),
-            lines,
+            cache_lines: lines,
         }
     }
 }
 
-impl Line {
-    fn new(found: &LineConflicts, place: Place) -> Self {
-        let part = |station: &LineStation| Part {
+impl ContendedLine {
+    fn new(line: &CacheLineConflicts, location: AddressInfo) -> Self {
+        let access = |station: &StationConflicts| StationAccess {
             station: station.station,
-            refused: station.refused,
-            wrote: station.wrote,
-            bytes: ranges(station.bytes),
+            rejected: station.rejected,
+            caused: station.caused,
+            bytes: bit_ranges(station.bytes),
         };
         Self {
-            place,
-            page: found.page.0,
-            line: found.line,
-            count: found.count,
-            error: found.error,
-            kind: Kind::of(&found.stations),
-            stations: found.stations.iter().map(part).collect(),
-            others: found.others,
+            location,
+            page: line.page.0,
+            cache_line: line.cache_line,
+            count: line.count,
+            error: line.error,
+            kind: ConflictKind::classify(&line.stations),
+            stations: line.stations.iter().map(access).collect(),
+            has_more_stations: line.has_more_stations,
         }
     }
 
     fn writers(&self) -> Vec<u32> {
-        let writers = self.stations.iter().filter(|part| !part.bytes.is_empty());
-        writers.map(|part| part.station).collect()
+        let writers = self
+            .stations
+            .iter()
+            .filter(|access| !access.bytes.is_empty());
+        writers.map(|access| access.station).collect()
     }
 
     /// What it belongs to, in words.
-    fn belongs_to(&self) -> String {
-        let place = &self.place;
-        match (&place.root, place.guessed_steps) {
-            (Some(root), None) => format!("{}: root {root}", place.what),
-            (Some(root), Some(_)) => format!("{}: reached from root {root} (guess)", place.what),
-            (None, _) => place.what.clone(),
+    fn describe_location(&self) -> String {
+        let location = &self.location;
+        match (&location.root, location.guessed_hops) {
+            (Some(root), None) => format!("{}: root {root}", location.description),
+            (Some(root), Some(_)) => {
+                format!("{}: reached from root {root} (guess)", location.description)
+            }
+            (None, _) => location.description.clone(),
         }
     }
 }
 
 /// The runs of set bits, with their ends.
-fn ranges(mut bits: u64) -> Vec<(u32, u32)> {
+fn bit_ranges(mut bits: u64) -> Vec<(u32, u32)> {
     let (mut ranges, mut at) = (Vec::new(), 0);
     while bits != 0 {
         let skip = bits.trailing_zeros();
@@ -209,27 +217,27 @@ fn ranges(mut bits: u64) -> Vec<(u32, u32)> {
 }
 
 /// What can be done, the worst first.
-fn advice(lines: &[Line]) -> Vec<String> {
+fn advice(lines: &[ContendedLine]) -> Vec<String> {
     let mut advice = Vec::new();
-    let mut blocks: BTreeMap<u64, Vec<&Line>> = BTreeMap::new();
+    let mut blocks: BTreeMap<u64, Vec<&ContendedLine>> = BTreeMap::new();
     for line in lines {
-        if let Some(block) = line.place.block {
+        if let Some(block) = line.location.block {
             blocks.entry(block).or_default().push(line);
         }
-        let stations = list(&line.writers());
-        let at = format!("{:#x}", line.place.offset);
+        let stations = format_stations(&line.writers());
+        let at = format!("{:#x}", line.location.offset);
         match line.kind {
-            _ if line.place.block.is_none() => {}
-            Kind::FalseSharing => advice.push(format!(
+            _ if line.location.block.is_none() => {}
+            ConflictKind::FalseSharing => advice.push(format!(
                 "{at}: stations {stations} write different bytes of one line: give each its own line, \
                  e.g. by #[repr(align(64))], or a striped Counter"
             )),
-            Kind::SameBytes => advice.push(format!(
+            ConflictKind::SameBytes => advice.push(format!(
                 "{at}: stations {stations} write the same bytes: keep one value for each station and add \
                  them up when reading (a striped Counter), write without reading (tx.set), or let one \
                  station do it"
             )),
-            Kind::ReadWrite => advice.push(format!(
+            ConflictKind::ReadWrite => advice.push(format!(
                 "{at}: some read a line that others write: move what is written often away from what is \
                  read often, to a line of its own"
             )),
@@ -244,14 +252,14 @@ fn advice(lines: &[Line]) -> Vec<String> {
                 "block {block:#x}: {} of its lines are contended, by stations {}: give each station a \
                  part of its own, or split it into several blocks",
                 lines.len(),
-                list(&writers)
+                format_stations(&writers)
             ));
         }
     }
     advice
 }
 
-fn list(stations: &[u32]) -> String {
+fn format_stations(stations: &[u32]) -> String {
     let stations: Vec<_> = stations.iter().map(u32::to_string).collect();
     match stations.as_slice() {
         [] => "(unknown)".to_owned(),
@@ -260,80 +268,80 @@ fn list(stations: &[u32]) -> String {
     }
 }
 
-fn show(output: &Output) {
+fn print_text(output: &Output) {
     let since = std::time::Duration::from_millis(output.since_ms);
-    output::line(format_args!(
+    output::print_line(format_args!(
         "{} transactions were refused in {}",
-        output.refused,
-        show_duration(since)
+        output.rejected,
+        format_duration(since)
     ));
-    if output.lines.is_empty() {
+    if output.cache_lines.is_empty() {
         return;
     }
-    let rows = output.lines.iter().map(|line| {
+    let rows = output.cache_lines.iter().map(|line| {
         let count = match line.error {
             0 => line.count.to_string(),
             error => format!("{}..{}", line.count - error.min(line.count), line.count),
         };
-        let part = |part: &Part| {
-            let bytes: Vec<_> = part
+        let access = |access: &StationAccess| {
+            let bytes: Vec<_> = access
                 .bytes
                 .iter()
                 .map(|(a, b)| format!("{a}..{b}"))
                 .collect();
             match bytes.is_empty() {
-                true => format!("{} reads", part.station),
-                false => format!("{} writes {}", part.station, bytes.join("+")),
+                true => format!("{} reads", access.station),
+                false => format!("{} writes {}", access.station, bytes.join("+")),
             }
         };
-        let mut parts: Vec<_> = line.stations.iter().map(part).collect();
-        if line.others {
+        let mut parts: Vec<_> = line.stations.iter().map(access).collect();
+        if line.has_more_stations {
             parts.push("others".to_owned());
         }
         vec![
             count,
-            format!("{:#x}", line.place.offset),
+            format!("{:#x}", line.location.offset),
             line.kind.name().to_owned(),
             parts.join(", "),
-            line.belongs_to(),
+            line.describe_location(),
         ]
     });
     table::print("conflicts|address|kind|stations|what", rows);
-    output.advice.iter().for_each(output::line);
+    output.advice.iter().for_each(output::print_line);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn station(station: u32, bytes: u64) -> LineStation {
-        LineStation {
+    fn station(station: u32, bytes: u64) -> StationConflicts {
+        StationConflicts {
             station,
             bytes,
-            ..LineStation::default()
+            ..StationConflicts::default()
         }
     }
 
     #[test]
-    fn false_sharing_is_told_from_true_conflicts() {
+    fn false_sharing_is_distinguished_from_true_conflicts() {
         for (bytes, kind) in [
-            ([0xff, 0xff00], Kind::FalseSharing),
-            ([0xff, 0x0f], Kind::SameBytes),
-            ([0xff, 0], Kind::ReadWrite),
+            ([0xff, 0xff00], ConflictKind::FalseSharing),
+            ([0xff, 0x0f], ConflictKind::SameBytes),
+            ([0xff, 0], ConflictKind::ReadWrite),
         ] {
             let stations = [station(1, bytes[0]), station(2, bytes[1])];
-            assert_eq!(Kind::of(&stations), kind, "{bytes:x?}");
+            assert_eq!(ConflictKind::classify(&stations), kind, "{bytes:x?}");
         }
     }
 
     #[test]
-    fn bytes_are_told_as_ranges() {
-        assert_eq!(ranges(0), []);
-        assert_eq!(ranges(0xf00f), [(0, 4), (12, 16)]);
-        assert_eq!(ranges(u64::MAX), [(0, 64)]);
-        assert_eq!(ranges(1 << 63), [(63, 64)]);
+    fn byte_mask_is_converted_to_ranges() {
+        assert_eq!(bit_ranges(0), []);
+        assert_eq!(bit_ranges(0xf00f), [(0, 4), (12, 16)]);
+        assert_eq!(bit_ranges(u64::MAX), [(0, 64)]);
+        assert_eq!(bit_ranges(1 << 63), [(63, 64)]);
         assert_eq!(
-            (list(&[1]), list(&[1, 3])),
+            (format_stations(&[1]), format_stations(&[1, 3])),
             ("1".to_owned(), "1 and 3".to_owned())
         );
     }

@@ -12,9 +12,9 @@ use plurix_apps::replay::Trace;
 use plurix_estimate::{Estimate, Settings, Strategy, estimate};
 use serde::Serialize;
 
-use crate::checkpoint::showing;
-use crate::output::{line, reply};
-use crate::units::show_bytes;
+use crate::checkpoint::with_progress;
+use crate::output::{print_line, print_result};
+use crate::units::format_bytes;
 use crate::{Exit, table};
 
 const EXAMPLES: &str = "\
@@ -36,7 +36,7 @@ says how fast the program is, and 'plurix compare' measures those ways that are 
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
     #[command(flatten)]
-    recording: Recording,
+    recording: TraceArgs,
     /// Checkpoints that each station takes in the whole run.
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     checkpoints: u32,
@@ -50,7 +50,7 @@ pub(crate) struct Options {
 
 /// A trace, and who plays it.
 #[derive(Debug, Args)]
-pub(crate) struct Recording {
+pub(crate) struct TraceArgs {
     /// What 'plurix record' has written.
     trace: PathBuf,
     /// So many stations play it; by default one for each worker that was recorded.
@@ -58,9 +58,9 @@ pub(crate) struct Recording {
     stations: Option<u16>,
 }
 
-impl Recording {
+impl TraceArgs {
     /// The trace with a worker for each station, and how many were recorded.
-    pub(crate) fn read(&self) -> anyhow::Result<(Trace, usize)> {
+    pub(crate) fn load(&self) -> anyhow::Result<(Trace, usize)> {
         let name = self.trace.display();
         let encoded = fs::read(&self.trace).with_context(|| format!("cannot read {name}"))?;
         let trace = Trace::decode(&encoded).with_context(|| format!("cannot use {name}"))?;
@@ -72,9 +72,9 @@ impl Recording {
     }
 
     /// Says what a trace cannot know of more stations.
-    pub(crate) fn warn(recorded: usize, stations: usize) {
+    pub(crate) fn warn_if_scaled(recorded: usize, stations: usize) {
         if stations > recorded {
-            line(format_args!(
+            print_line(format_args!(
                 "the accesses of {recorded} workers were shared out; {stations} real ones would need more of each other, so record as many for that"
             ));
         }
@@ -82,87 +82,89 @@ impl Recording {
 }
 
 #[derive(Debug, Serialize)]
-struct Found {
+struct Output {
     stations: usize,
     recorded_workers: usize,
     events: u64,
     shared_bytes: u64,
-    deaths: u32,
+    failures: u32,
     estimates: Vec<Estimate>,
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
-    let (trace, recorded_workers) = options.recording.read()?;
+    let (trace, recorded_workers) = options.recording.load()?;
     let settings = Settings {
         checkpoints: options.checkpoints,
-        deaths: options.deaths,
+        failures: options.deaths,
     };
-    let play = |strategy, told: &dyn Fn()| {
-        estimate(&trace.workers, strategy, settings).inspect(|_| told())
+    let run_case = |strategy, on_step: &dyn Fn()| {
+        estimate(&trace.workers, strategy, settings).inspect(|_| on_step())
     };
-    let estimates = side_by_side("estimating", (&Strategy::ALL, 1), play);
-    let found = Found {
+    let estimates = run_in_parallel("estimating", (&Strategy::ALL, 1), run_case);
+    let result = Output {
         stations: trace.workers.len(),
         recorded_workers,
         events: trace.events(),
         shared_bytes: trace.bytes,
-        deaths: options.deaths,
+        failures: options.deaths,
         estimates: estimates.into_iter().collect::<Result<_, _>>()?,
     };
-    reply(options.json, &found, show)
+    print_result(options.json, &result, print_text)
 }
 
 /// Plays all cases at once, and shows how far they are. Each calls the function that it is given for each of so many `steps`.
-pub(crate) fn side_by_side<C: Copy + Send, T: Send>(
-    what: &'static str,
+pub(crate) fn run_in_parallel<C: Copy + Send, T: Send>(
+    label: &'static str,
     (cases, steps): (&[C], u64),
-    play: impl Fn(C, &dyn Fn()) -> T + Sync,
+    run_case: impl Fn(C, &dyn Fn()) -> T + Sync,
 ) -> Vec<T> {
-    let (play, (step, taken)) = (&play, mpsc::channel());
+    let (run_case, (step_tx, step_rx)) = (&run_case, mpsc::channel());
     thread::scope(|scope| {
-        let begin = |&case| {
-            let step = step.clone();
+        let spawn_case = |&case| {
+            let step_tx = step_tx.clone();
             // It is heard until all have ended.
-            scope.spawn(move || play(case, &|| step.send(()).unwrap_or_default()))
+            scope.spawn(move || run_case(case, &|| step_tx.send(()).unwrap_or_default()))
         };
-        let running: Vec<_> = cases.iter().map(begin).collect();
-        drop(step);
-        let all = cases.len() as u64 * steps;
-        showing(what, |told| {
-            (1..).zip(taken).for_each(|(done, ())| told(done, all))
+        let running: Vec<_> = cases.iter().map(spawn_case).collect();
+        drop(step_tx);
+        let total = cases.len() as u64 * steps;
+        with_progress(label, |progress| {
+            (1..)
+                .zip(step_rx)
+                .for_each(|(done, ())| progress(done, total))
         });
-        let ended = running.into_iter().map(|running| running.join());
-        ended
+        let joined = running.into_iter().map(|running| running.join());
+        joined
             .map(|it| it.unwrap_or_else(|panic| resume_unwind(panic)))
             .collect()
     })
 }
 
-fn show(found: &Found) {
-    line(format_args!(
+fn print_text(result: &Output) {
+    print_line(format_args!(
         "{} stations that share {}; {} deaths, each by itself",
-        found.stations,
-        show_bytes(found.shared_bytes),
-        found.deaths
+        result.stations,
+        format_bytes(result.shared_bytes),
+        result.failures
     ));
-    let rows = found.estimates.iter().map(|it| {
+    let rows = result.estimates.iter().map(|it| {
         vec![
             it.strategy.name().to_owned(),
             format!("{:.1}", it.checkpoints),
             format!("{:.1}", it.forced),
-            show_bytes(it.saved_bytes),
-            show_bytes(it.logged_bytes),
-            format!("{:.1}", it.stations_back),
-            format!("{:.3}", it.lost),
-            format!("{:.0} %", 100.0 * it.to_the_beginning),
+            format_bytes(it.saved_bytes),
+            format_bytes(it.logged_bytes),
+            format!("{:.1}", it.stations_rolled_back),
+            format!("{:.3}", it.work_lost),
+            format!("{:.0} %", 100.0 * it.restart_fraction),
         ]
     });
     table::print(
         "checkpoints|each takes|forced|saved|logged|stations back|work lost|to the beginning",
         rows,
     );
-    line(
+    print_line(
         "work lost: 1 is what all stations together do from one checkpoint to the next; averages over all deaths",
     );
-    Recording::warn(found.recorded_workers, found.stations);
+    TraceArgs::warn_if_scaled(result.recorded_workers, result.stations);
 }

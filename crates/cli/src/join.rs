@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use plurix::error::SessionRefusal;
+use plurix::error::SessionRejection;
 use plurix::net::{Address, ConnectError};
 use plurix::{Error, ErrorKind, Options, Station};
 
 /// The pause between two attempts to join.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Joins; a page server that is away is waited for, up to the options' patience. `on_wait` hears
 /// once why there is a wait.
@@ -16,7 +16,7 @@ pub(crate) fn join(
     options: &Options,
     on_wait: impl FnMut(&Error),
 ) -> Result<Station, Error> {
-    join_retrying(address, options, is_away, on_wait)
+    join_retrying(address, options, is_unavailable, on_wait)
 }
 
 /// Joins a cluster that is expected to be running. A wrong address fails immediately, but an
@@ -25,7 +25,7 @@ pub(crate) fn join_running(address: &Address, options: &Options) -> Result<Stati
     let is_electing = |error: &Error| {
         matches!(
             error.kind(),
-            ErrorKind::Connect(ConnectError::Elsewhere { .. })
+            ErrorKind::Connect(ConnectError::NotLeader { .. })
         )
     };
     join_retrying(address, options, is_electing, report_wait)
@@ -33,7 +33,7 @@ pub(crate) fn join_running(address: &Address, options: &Options) -> Result<Stati
 
 /// Tells the user why a client is waiting.
 pub(crate) fn report_wait(error: &Error) {
-    crate::output::note(format_args!("waiting for the page server: {error}"));
+    crate::output::eprint_line(format_args!("waiting for the page server: {error}"));
 }
 
 fn join_retrying(
@@ -43,17 +43,17 @@ fn join_retrying(
     mut on_wait: impl FnMut(&Error),
 ) -> Result<Station, Error> {
     let begin = Instant::now();
-    let mut told = false;
+    let mut has_reported = false;
     let mut options = options.clone();
     // This loop does the waiting, so that it can report the reason.
     options.join_timeout = Duration::ZERO;
     loop {
         match Station::join(address, options.clone()) {
-            Err(error) if is_temporary(&error) && begin.elapsed() < options.patience => {
-                if !std::mem::replace(&mut told, true) {
+            Err(error) if is_temporary(&error) && begin.elapsed() < options.connect_timeout => {
+                if !std::mem::replace(&mut has_reported, true) {
                     on_wait(&error);
                 }
-                std::thread::sleep(PAUSE);
+                std::thread::sleep(RETRY_DELAY);
             }
             result => return result,
         }
@@ -61,10 +61,10 @@ fn join_retrying(
 }
 
 /// Whether there is no page server now, though there may be one later.
-pub(crate) fn is_away(error: &Error) -> bool {
+pub(crate) fn is_unavailable(error: &Error) -> bool {
     match error.kind() {
-        ErrorKind::Connect(error) => error.is_passing(),
-        ErrorKind::Refused(refusal) => matches!(refusal, SessionRefusal::ShuttingDown),
+        ErrorKind::Connect(error) => error.is_transient(),
+        ErrorKind::Refused(rejection) => matches!(rejection, SessionRejection::ShuttingDown),
         _ => false,
     }
 }
@@ -73,10 +73,12 @@ pub(crate) fn is_away(error: &Error) -> bool {
 pub(crate) fn is_leader_unreachable(error: &Error) -> bool {
     let cause = match error.kind() {
         ErrorKind::Connect(cause) => Some(cause),
-        ErrorKind::Gone { last, .. } => last.downcast_ref(),
+        ErrorKind::ServerUnreachable {
+            last_error: last, ..
+        } => last.downcast_ref(),
         _ => None,
     };
-    matches!(cause, Some(ConnectError::Elsewhere { leader, .. }) if leader.is_some())
+    matches!(cause, Some(ConnectError::NotLeader { leader, .. }) if leader.is_some())
 }
 
 /// Whether only this life of the station is over: a new one can go on with the work.
@@ -86,7 +88,7 @@ pub(crate) fn is_lost_session(error: &Error) -> bool {
         ErrorKind::OutcomeUnknown
             | ErrorKind::NotRun
             | ErrorKind::RolledBack { .. }
-            | ErrorKind::Refused(SessionRefusal::UnknownIncarnation)
+            | ErrorKind::Refused(SessionRejection::UnknownIncarnation)
     )
 }
 
@@ -94,6 +96,6 @@ pub(crate) fn is_lost_session(error: &Error) -> bool {
 pub(crate) fn is_shutdown(error: &Error) -> bool {
     matches!(
         error.kind(),
-        ErrorKind::Refused(SessionRefusal::ShuttingDown)
+        ErrorKind::Refused(SessionRejection::ShuttingDown)
     )
 }

@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use plurix::net::keys::{Authority, Certificate, Machine};
 use serde::Serialize;
 
-use crate::checkpoint::calendar::date;
+use crate::checkpoint::calendar::format_date;
 use crate::{Exit, output};
 
 const EXAMPLES: &str = "\
@@ -25,20 +25,20 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
     #[command(subcommand)]
-    what: What,
+    what: Action,
     /// Print JSON.
     #[arg(long, global = true)]
     json: bool,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum Action {
     /// Make the authority of a cluster, and its secret.
     Init {
         /// Where they shall be.
         dir: PathBuf,
         /// How long the authority is valid.
-        #[arg(long, value_name = "N", default_value_t = 3650, value_parser = days())]
+        #[arg(long, value_name = "N", default_value_t = 3650, value_parser = days_parser())]
         days: u32,
         /// Replace an authority that is there; all keys that it has issued are of no more use.
         #[arg(long)]
@@ -59,7 +59,7 @@ enum What {
         #[arg(long, value_name = "DIR")]
         out: Option<PathBuf>,
         /// How long they are valid; never longer than the authority.
-        #[arg(long, value_name = "N", default_value_t = 365, value_parser = days())]
+        #[arg(long, value_name = "N", default_value_t = 365, value_parser = days_parser())]
         days: u32,
         /// Replace keys that are there.
         #[arg(long)]
@@ -72,7 +72,7 @@ enum What {
     },
 }
 
-fn days() -> clap::builder::RangedI64ValueParser<u32> {
+fn days_parser() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=36_500)
 }
 
@@ -86,11 +86,11 @@ struct Output<'a> {
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let (path, certificate) = match &options.what {
-        What::Init { dir, days, force } => {
+        Action::Init { dir, days, force } => {
             let authority = Authority::init(dir, *days, *force)?;
             (dir.clone(), authority.certificate().clone())
         }
-        What::Issue {
+        Action::Issue {
             authority,
             name,
             host,
@@ -105,13 +105,13 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
             };
             let out = match out {
                 Some(out) => out.clone(),
-                None => inside(authority, name)?,
+                None => default_key_dir(authority, name)?,
             };
             let issued = Authority::open(authority)?.issue(&machine, &out, *force)?;
             (out, issued)
         }
-        What::Show { path } => {
-            let file = file_of(path);
+        Action::Show { path } => {
+            let file = certificate_path(path);
             let certificate = Certificate::from_file(&file)?;
             (file, certificate)
         }
@@ -120,11 +120,11 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         path: path.display().to_string(),
         certificate: &certificate,
     };
-    output::reply(options.json, &output, show)
+    output::print_result(options.json, &output, print_text)
 }
 
 /// The directory of a machine within the authority's.
-fn inside(authority: &Path, name: &str) -> anyhow::Result<PathBuf> {
+fn default_key_dir(authority: &Path, name: &str) -> anyhow::Result<PathBuf> {
     anyhow::ensure!(
         !name.contains('/') && !name.starts_with('.'),
         "'{name}' is no name of a directory; give one with --out"
@@ -133,7 +133,7 @@ fn inside(authority: &Path, name: &str) -> anyhow::Result<PathBuf> {
 }
 
 /// The certificate that is meant by `path`.
-fn file_of(path: &Path) -> PathBuf {
+fn certificate_path(path: &Path) -> PathBuf {
     if !path.is_dir() {
         return path.to_owned();
     }
@@ -144,21 +144,21 @@ fn file_of(path: &Path) -> PathBuf {
     }
 }
 
-fn show(Output { path, certificate }: &Output<'_>) {
-    output::line(format_args!("file      {path}"));
-    output::line(format_args!("name      {}", certificate.name()));
-    output::line(format_args!("issuer    {}", certificate.issuer()));
-    output::line(format_args!("serial    {}", certificate.serial()));
+fn print_text(Output { path, certificate }: &Output<'_>) {
+    output::print_line(format_args!("file      {path}"));
+    output::print_line(format_args!("name      {}", certificate.name()));
+    output::print_line(format_args!("issuer    {}", certificate.issuer()));
+    output::print_line(format_args!("serial    {}", certificate.serial()));
     let hosts = match (certificate.hosts(), certificate.is_authority()) {
         (_, true) => "none: it is an authority".to_owned(),
         ([], false) => "none: it only connects to others".to_owned(),
         (hosts, false) => hosts.join(", "),
     };
-    output::line(format_args!("hosts     {hosts}"));
-    let at = |seconds| date(Duration::from_secs(seconds));
-    output::line(format_args!(
+    output::print_line(format_args!("hosts     {hosts}"));
+    let at = |seconds| format_date(Duration::from_secs(seconds));
+    output::print_line(format_args!(
         "valid     {} to {}",
-        at(certificate.begins()),
-        at(certificate.ends())
+        at(certificate.not_before()),
+        at(certificate.not_after())
     ));
 }

@@ -14,7 +14,7 @@ use crate::output;
 /// What is logged, and how.
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Logging")]
-pub(crate) struct Logging {
+pub(crate) struct LogArgs {
     /// Log to standard error: a level (error, warn, info, debug, trace), or levels of parts of the
     /// library: warn,plurix::session=debug.
     #[arg(long, global = true, value_name = "FILTER", env = "PLURIX_LOG")]
@@ -34,24 +34,25 @@ enum Format {
     Json,
 }
 
-impl Logging {
+impl LogArgs {
     /// Installs the logger.
-    pub(crate) fn begin(&self) {
+    pub(crate) fn init(&self) {
         // Reports of what a process is waiting for are shown unless the user chooses a filter.
-        let waits = || Filter(Targets::new().with_target("plurix::progress", LevelFilter::WARN));
-        let filter = self.log.clone().unwrap_or_else(waits);
-        let lines = tracing_subscriber::fmt::layer()
-            .with_writer(|| output::Notes)
+        let default_filter =
+            || Filter(Targets::new().with_target("plurix::progress", LevelFilter::WARN));
+        let filter = self.log.clone().unwrap_or_else(default_filter);
+        let layer = tracing_subscriber::fmt::layer()
+            .with_writer(|| output::StderrWriter)
             .with_ansi(false)
             // Who has closed standard error misses nothing that it wanted.
             .log_internal_errors(false)
             .with_span_events(FmtSpan::CLOSE);
-        let lines = match self.log_format {
-            Format::Pretty => lines.boxed(),
-            Format::Json => lines.json().boxed(),
+        let layer = match self.log_format {
+            Format::Pretty => layer.boxed(),
+            Format::Json => layer.json().boxed(),
         };
         tracing_subscriber::registry()
-            .with(lines.with_filter(filter.0))
+            .with(layer.with_filter(filter.0))
             .init();
     }
 }
@@ -74,19 +75,19 @@ impl FromStr for Filter {
     fn from_str(text: &str) -> Result<Self, FilterError> {
         let mut targets = Targets::new();
         for directive in text.split(',').map(str::trim) {
-            let wrong = || FilterError(directive.to_owned());
-            let (part, level) = match directive.split_once('=') {
-                Some((part, level)) => (Some(part), level),
+            let invalid = || FilterError(directive.to_owned());
+            let (target, level) = match directive.split_once('=') {
+                Some((target, level)) => (Some(target), level),
                 None => (None, directive),
             };
             // A number would be a level, too, of which nobody knows the order.
             if !level.starts_with(|first: char| first.is_ascii_alphabetic()) {
-                return Err(wrong());
+                return Err(invalid());
             }
-            let level: LevelFilter = level.parse().map_err(|_| wrong())?;
-            targets = match part {
-                Some("") => return Err(wrong()),
-                Some(part) => targets.with_target(part, level),
+            let level: LevelFilter = level.parse().map_err(|_| invalid())?;
+            targets = match target {
+                Some("") => return Err(invalid()),
+                Some(target) => targets.with_target(target, level),
                 None => targets.with_default(level),
             };
         }
@@ -101,21 +102,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_filter_is_a_level_or_levels_of_parts() {
+    fn filter_accepts_default_and_per_target_levels() {
         let filter: Filter = "warn, plurix::session=debug".parse().unwrap();
-        for (part, level, is_enabled) in [
+        for (target, level, is_enabled) in [
             ("plurix::session", tracing::Level::DEBUG, true),
             ("plurix::server", tracing::Level::INFO, false),
             ("plurix::server", tracing::Level::WARN, true),
         ] {
-            assert_eq!(filter.0.would_enable(part, &level), is_enabled, "{part}");
+            assert_eq!(
+                filter.0.would_enable(target, &level),
+                is_enabled,
+                "{target}"
+            );
         }
         let off: Filter = "off".parse().unwrap();
         assert_eq!(off.0.default_level(), Some(LevelFilter::OFF));
     }
 
     #[test]
-    fn what_is_no_filter_is_refused() {
+    fn invalid_filter_is_rejected() {
         for text in [
             "",
             "fly",

@@ -9,27 +9,26 @@
 //!
 //! Exit codes: 0 done, 1 failed, 2 wrong usage, 3 a station that cannot work where it is, 130 interrupted.
 
-mod activities;
 mod arguments;
+mod backup;
 mod checkpoint;
 mod compare;
 mod conflicts;
-mod contact;
+mod connect_args;
 mod estimate;
-mod images;
+mod jobs;
 mod join;
 mod keys;
 mod logging;
+mod man_and_completions;
 mod member_events;
+mod member_timeline;
 mod members;
 mod metrics;
-mod moment;
 mod observer;
 mod output;
-mod own_timeline;
 mod page_server;
 mod pages;
-mod programs;
 mod ready;
 mod record;
 mod restore;
@@ -37,7 +36,6 @@ mod restore_point;
 mod roots;
 mod run;
 mod server_settings;
-mod shell;
 mod shutdown;
 mod signals;
 mod simulate;
@@ -45,7 +43,9 @@ mod station;
 mod status;
 mod supervised;
 mod table;
+mod tasks;
 mod timeline;
+mod timestamp;
 mod top;
 mod units;
 mod witness;
@@ -67,39 +67,39 @@ enum Exit {
 /// The command line asks for what cannot be; beyond what its grammar could tell.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Usage(String);
+struct UsageError(String);
 
 impl From<Exit> for ExitCode {
     fn from(exit: Exit) -> Self {
         Self::from(match exit {
             Exit::Done => 0,
             Exit::Failed => 1,
-            Exit::Interrupted => INTERRUPTED,
+            Exit::Interrupted => EXIT_INTERRUPTED,
             Exit::Code(code) => code,
         })
     }
 }
 
 /// The exit code after Ctrl-C, as shells have it.
-const INTERRUPTED: u8 = 130;
+const EXIT_INTERRUPTED: u8 = 130;
 /// The exit code for wrong usage, as clap has it.
-const USAGE: u8 = 2;
+const EXIT_USAGE: u8 = 2;
 /// The exit code of a station that would fail again wherever it was started like this.
-const HOPELESS: u8 = 3;
+const EXIT_FATAL: u8 = 3;
 
 fn main() -> ExitCode {
     let (command, logging) = match arguments::parse(std::env::args_os()) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
-    logging.begin();
-    plurix::keep_freed_memory();
+    logging.init();
+    plurix::retain_freed_memory();
     let is_member = matches!(
         command,
         Command::PageServer(_) | Command::Station(_) | Command::Witness(_)
     );
-    if is_member && let Err(error) = output::never_wait() {
-        output::note(format_args!("error: cannot start a thread: {error}"));
+    if is_member && let Err(error) = output::start_background_writer() {
+        output::eprint_line(format_args!("error: cannot start a thread: {error}"));
         return Exit::Failed.into();
     }
     let exit = match command {
@@ -112,11 +112,11 @@ fn main() -> ExitCode {
         Command::Conflicts(options) => conflicts::run(&options),
         Command::Roots(options) => roots::run(&options),
         Command::Pages(options) => pages::run(&options),
-        Command::Activities(options) => activities::run(&options),
+        Command::Activities(options) => tasks::run(&options),
         Command::Checkpoint(options) => checkpoint::run(&options),
         Command::Restore(options) => restore::run(&options),
-        Command::Completions(options) => shell::completions(&options),
-        Command::Man(options) => shell::man(&options),
+        Command::Completions(options) => man_and_completions::completions(&options),
+        Command::Man(options) => man_and_completions::man(&options),
         Command::Keys(options) => keys::run(&options),
         Command::Members(options) => members::run(&options),
         Command::Witness(options) => witness::run(&options),
@@ -125,30 +125,30 @@ fn main() -> ExitCode {
         Command::Estimate(options) => estimate::run(&options),
         Command::Compare(options) => compare::run(&options),
         Command::Shutdown(options) => shutdown::run(&options),
-        Command::Submit(options) => programs::submit(&options),
-        Command::Programs(options) => programs::programs(&options),
-        Command::Output(options) => programs::output(&options),
-        Command::Cancel(options) => programs::cancel(&options),
+        Command::Submit(options) => jobs::submit(&options),
+        Command::Programs(options) => jobs::list_jobs(&options),
+        Command::Output(options) => jobs::logs(&options),
+        Command::Cancel(options) => jobs::cancel(&options),
     };
     let code = match exit {
         Ok(exit) => exit.into(),
         Err(error) => {
-            output::note(format_args!("error: {}", with_causes(&error)));
-            if error.is::<Usage>() {
-                ExitCode::from(USAGE)
-            } else if is_hopeless(&error) {
-                ExitCode::from(HOPELESS)
+            output::eprint_line(format_args!("error: {}", format_error_chain(&error)));
+            if error.is::<UsageError>() {
+                ExitCode::from(EXIT_USAGE)
+            } else if is_fatal(&error) {
+                ExitCode::from(EXIT_FATAL)
             } else {
                 Exit::Failed.into()
             }
         }
     };
-    output::end();
+    output::flush_background();
     code
 }
 
 /// An error, and those of its causes that it does not name itself.
-fn with_causes(error: &anyhow::Error) -> String {
+fn format_error_chain(error: &anyhow::Error) -> String {
     let causes = error.chain().skip(1).map(ToString::to_string);
     causes.fold(error.to_string(), |text, cause| {
         match text.contains(&cause) {
@@ -159,11 +159,13 @@ fn with_causes(error: &anyhow::Error) -> String {
 }
 
 /// Whether it helps nobody to start the process again as it was.
-fn is_hopeless(error: &anyhow::Error) -> bool {
+fn is_fatal(error: &anyhow::Error) -> bool {
     let error = error.downcast_ref::<plurix::Error>();
     error.is_some_and(|error| match error.kind() {
         plurix::ErrorKind::Reservation { .. } => true,
-        plurix::ErrorKind::Team(why) => matches!(**why, plurix::team::TeamError::Excluded { .. }),
+        plurix::ErrorKind::Team(cause) => {
+            matches!(**cause, plurix::team::TeamError::Excluded { .. })
+        }
         _ => false,
     })
 }

@@ -12,15 +12,15 @@
 
 use std::fmt::Display;
 
-use plurix::Notice;
+use plurix::ServerEvent;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::moment::Moment;
+use crate::member_timeline::MemberTimeline;
 use crate::output;
-use crate::own_timeline::OwnTimeline;
 use crate::ready::Ready;
 use crate::timeline::{Details, Lane, MarkKind, SpanKind, Timeline, details};
+use crate::timestamp::Timestamp;
 
 /// A line of JSON.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -37,7 +37,7 @@ pub(crate) enum MemberEvent {
     /// A person should know.
     Notice {
         #[serde(rename = "at_ns")]
-        at: Moment,
+        at: Timestamp,
         text: String,
     },
     /// Something begins that takes its time. Told in two events, it is seen even if the process dies in the
@@ -45,7 +45,7 @@ pub(crate) enum MemberEvent {
     Begin {
         name: String,
         #[serde(rename = "at_ns")]
-        at: Moment,
+        at: Timestamp,
         /// Names end in their units.
         #[serde(default)]
         details: Details,
@@ -54,7 +54,7 @@ pub(crate) enum MemberEvent {
     End {
         name: String,
         #[serde(rename = "at_ns")]
-        at: Moment,
+        at: Timestamp,
         /// What is known now, too.
         #[serde(default)]
         details: Details,
@@ -63,7 +63,7 @@ pub(crate) enum MemberEvent {
 
 /// What a checkpoint took.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct CheckpointTaken {
+pub(crate) struct CheckpointStats {
     pub(crate) pages_written: u64,
     pub(crate) bytes: u64,
     pub(crate) took_ms: f64,
@@ -77,46 +77,49 @@ const CHECKPOINT: &str = "checkpoint";
 impl MemberEvent {
     pub(crate) fn notice(text: impl Display) -> Self {
         Self::Notice {
-            at: Moment::now(),
+            at: Timestamp::now(),
             text: text.to_string(),
         }
     }
 
     /// Whether a page server tells that it leads from now on.
-    pub(crate) fn begins_to_lead(&self) -> bool {
+    pub(crate) fn is_leadership_start(&self) -> bool {
         matches!(self, Self::Begin { name, .. } if name == LEADERSHIP)
     }
 
     /// What a page server has noticed just now, if it begins or ends something that lasts.
-    fn step(notice: &Notice) -> Option<Self> {
-        let (name, at) = (CHECKPOINT.to_owned(), Moment::now());
-        Some(match notice {
-            Notice::Leads { term } => Self::Begin {
+    fn from_server_event(event: &ServerEvent) -> Option<Self> {
+        let (name, at) = (CHECKPOINT.to_owned(), Timestamp::now());
+        Some(match event {
+            ServerEvent::BecameLeader { term } => Self::Begin {
                 name: LEADERSHIP.to_owned(),
                 at,
                 details: details([("term", term.0.into())]),
             },
-            Notice::BeginsAnew => Self::End {
+            ServerEvent::Restarting => Self::End {
                 name: LEADERSHIP.to_owned(),
                 at,
                 details: Details::new(),
             },
-            Notice::CheckpointBegun { id, commit } => Self::Begin {
+            ServerEvent::CheckpointStarted { id, commit } => Self::Begin {
                 name,
                 at,
                 details: details([("checkpoint", id.0.into()), ("commit", commit.0.into())]),
             },
-            Notice::CheckpointTaken(taken) => Self::End {
+            ServerEvent::CheckpointCompleted(checkpoint) => Self::End {
                 name,
                 at,
                 details: details([
-                    ("pages", taken.pages.into()),
-                    ("pages_written", (taken.changed + taken.carried).into()),
-                    ("bytes", taken.bytes.into()),
-                    ("took_ms", (taken.took_us as f64 / 1e3).into()),
+                    ("pages", checkpoint.pages.into()),
+                    (
+                        "pages_written",
+                        (checkpoint.changed + checkpoint.compacted).into(),
+                    ),
+                    ("bytes", checkpoint.bytes.into()),
+                    ("took_ms", (checkpoint.duration_us as f64 / 1e3).into()),
                 ]),
             },
-            Notice::CheckpointFailed { why, .. } => Self::End {
+            ServerEvent::CheckpointFailed { error: why, .. } => Self::End {
                 name,
                 at,
                 details: details([("failed", why.to_string().into())]),
@@ -126,19 +129,19 @@ impl MemberEvent {
     }
 
     /// If a checkpoint ends here: what it took, or nothing if it failed.
-    pub(crate) fn checkpoint_end(&self) -> Option<Option<CheckpointTaken>> {
+    pub(crate) fn checkpoint_end(&self) -> Option<Option<CheckpointStats>> {
         let Self::End { name, details, .. } = self else {
             return None;
         };
         let count = |key: &str| details.get(key).and_then(Value::as_u64);
-        let taken = || {
-            Some(CheckpointTaken {
+        let stats = || {
+            Some(CheckpointStats {
                 pages_written: count("pages_written")?,
                 bytes: count("bytes")?,
                 took_ms: details.get("took_ms")?.as_f64()?,
             })
         };
-        (name == CHECKPOINT).then(taken)
+        (name == CHECKPOINT).then(stats)
     }
 
     /// Puts it into a lane.
@@ -150,7 +153,7 @@ impl MemberEvent {
             Self::Begin { name, at, details } => {
                 timeline.open(lane, SpanKind::Reported, name, at, details);
             }
-            Self::End { name, at, details } => timeline.end_told(lane, &name, at, details),
+            Self::End { name, at, details } => timeline.close_reported(lane, &name, at, details),
         }
     }
 }
@@ -160,11 +163,11 @@ impl MemberEvent {
 pub(crate) struct Reporter {
     /// Whoever listens reads JSON.
     is_supervised: bool,
-    timeline: Option<OwnTimeline>,
+    timeline: Option<MemberTimeline>,
 }
 
 impl Reporter {
-    pub(crate) fn new(is_supervised: bool, timeline: Option<OwnTimeline>) -> Self {
+    pub(crate) fn new(is_supervised: bool, timeline: Option<MemberTimeline>) -> Self {
         Self {
             is_supervised,
             timeline,
@@ -178,46 +181,48 @@ impl Reporter {
             .for_each(|timeline| timeline.ready(ready));
         if json {
             let json = serde_json::to_string(ready);
-            output::line(json.expect("strings and numbers are JSON"));
+            output::print_line(json.expect("strings and numbers are JSON"));
         } else {
-            output::line(ready);
+            output::print_line(ready);
         }
     }
 
     /// Says what has happened. People are not told how long everything took.
-    pub(crate) fn say(&self, event: MemberEvent) {
+    pub(crate) fn report(&self, event: MemberEvent) {
         self.timeline
             .iter()
             .for_each(|timeline| timeline.event(&event));
         match event {
             event if self.is_supervised => {
                 let json = serde_json::to_string(&MemberLine::Event(event));
-                output::line(json.expect("strings and numbers are JSON"));
+                output::print_line(json.expect("strings and numbers are JSON"));
             }
-            MemberEvent::Notice { text, .. } => output::note(text),
+            MemberEvent::Notice { text, .. } => output::eprint_line(text),
             MemberEvent::Begin { .. } | MemberEvent::End { .. } => {}
         }
     }
 
     /// Says what a page server has noticed just now.
-    pub(crate) fn notice(&self, notice: &Notice) {
-        if let Some(step) = MemberEvent::step(notice) {
-            self.say(step);
+    pub(crate) fn server_event(&self, server_event: &ServerEvent) {
+        if let Some(span) = MemberEvent::from_server_event(server_event) {
+            self.report(span);
         }
-        if notice.is_unusual() {
-            self.say(MemberEvent::notice(notice));
+        if server_event.is_notable() {
+            self.report(MemberEvent::notice(server_event));
         }
     }
 
     /// The session is over, and another one shall begin.
-    pub(crate) fn lost(&self, error: impl Display) {
-        self.timeline.iter().for_each(OwnTimeline::lost);
-        self.say(MemberEvent::notice(format_args!("joining anew: {error}")));
+    pub(crate) fn session_lost(&self, error: impl Display) {
+        self.timeline.iter().for_each(MemberTimeline::session_lost);
+        self.report(MemberEvent::notice(format_args!("joining anew: {error}")));
     }
 
     /// Writes the timeline, if there is one.
-    pub(crate) fn end(&self) -> anyhow::Result<()> {
-        self.timeline.as_ref().map_or(Ok(()), OwnTimeline::end)
+    pub(crate) fn finish(&self) -> anyhow::Result<()> {
+        self.timeline
+            .as_ref()
+            .map_or(Ok(()), MemberTimeline::finish)
     }
 }
 
@@ -227,10 +232,10 @@ mod tests {
     use crate::ready::StationReady;
 
     #[test]
-    fn what_is_told_is_understood() {
-        let now = Moment::now();
+    fn member_lines_round_trip_through_json() {
+        let now = Timestamp::now();
         let (station, incarnation) = (1, 2);
-        for told in [
+        for sent in [
             MemberLine::Event(MemberEvent::notice("no room")),
             MemberLine::Event(MemberEvent::Begin {
                 name: "checkpoint".to_owned(),
@@ -247,9 +252,9 @@ mod tests {
                 incarnation,
             })),
         ] {
-            let line = serde_json::to_string(&told).unwrap();
-            let read: MemberLine = serde_json::from_str(&line).unwrap();
-            assert_eq!(read, told, "{line}");
+            let line = serde_json::to_string(&sent).unwrap();
+            let parsed: MemberLine = serde_json::from_str(&line).unwrap();
+            assert_eq!(parsed, sent, "{line}");
         }
         for line in ["warning: no room", "7", "{}", r#"{"event":"party"}"#] {
             assert!(serde_json::from_str::<MemberLine>(line).is_err(), "{line}");

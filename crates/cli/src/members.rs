@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use plurix::Status;
 use plurix::net::{Address, Credentials};
 
-use crate::contact::Query;
+use crate::connect_args::QueryArgs;
 use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\
@@ -17,9 +17,9 @@ Examples:
   plurix members remove three:7700 --join one:7700";
 
 /// A majority that is there agrees within milliseconds; a server that leaves may have to be waited for.
-const AGREED_WITHIN: Duration = Duration::from_secs(60);
-const ORDER_AGAIN: Duration = Duration::from_secs(2);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+const RESEND_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -31,7 +31,7 @@ pub(crate) struct Options {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Show all page servers, and how far each is.
-    List(Query),
+    List(QueryArgs),
     /// Let a page server join that listens at an address, or will; returns when a majority knows.
     Add(Change),
     /// Remove a page server, unless that would lose the quorum; returns when it can be stopped.
@@ -44,7 +44,7 @@ struct Change {
     #[arg(value_name = "ADDR")]
     server: Address,
     #[command(flatten)]
-    query: Query,
+    query: QueryArgs,
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
@@ -56,66 +56,66 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let (address, credentials) = (&query.contact.address, query.contact.credentials()?);
     let status = match change {
         None => plurix::status(address, credentials)?,
-        Some((server, joins)) => change_to(address, &credentials, server, joins)?,
+        Some((server, is_add)) => change_membership(address, &credentials, server, is_add)?,
     };
     anyhow::ensure!(
         !status.servers.is_empty(),
         "the page server is the only one; give all of them their addresses (--peers) to have several"
     );
-    output::reply(query.json, &status.servers, |_| show(&status))
+    output::print_result(query.json, &status.servers, |_| print_servers(&status))
 }
 
 /// Has a page server join or leave, and waits until a majority has agreed to it.
-fn change_to(
+fn change_membership(
     address: &Address,
     credentials: &Credentials,
     server: &Address,
-    joins: bool,
+    is_add: bool,
 ) -> anyhow::Result<Status> {
-    let (begun, name) = (Instant::now(), server.to_string());
-    let is_there = |status: &Status| status.servers.iter().any(|it| it.address == name);
-    if !joins {
+    let (started_at, name) = (Instant::now(), server.to_string());
+    let is_member = |status: &Status| status.servers.iter().any(|it| it.address == name);
+    if !is_add {
         let status = plurix::status(address, credentials.clone())?;
         anyhow::ensure!(
-            status.servers.is_empty() || is_there(&status),
+            status.servers.is_empty() || is_member(&status),
             "{name} is not a member; use an address that 'plurix members list' shows"
         );
     }
-    let mut ordered = begun;
-    let mut status = plurix::change_servers(address, credentials.clone(), server, joins)?;
-    while !status.servers.is_empty() && is_there(&status) != joins {
+    let mut sent_at = started_at;
+    let mut status = plurix::change_servers(address, credentials.clone(), server, is_add)?;
+    while !status.servers.is_empty() && is_member(&status) != is_add {
         let mut named = status.servers.iter().filter(|it| it.address == name);
-        if let Some(why) = named.find_map(|it| it.removal_refused.as_ref()) {
-            anyhow::bail!("refusing to remove {name}: {why}");
+        if let Some(reason) = named.find_map(|it| it.removal_refused.as_ref()) {
+            anyhow::bail!("refusing to remove {name}: {reason}");
         }
         anyhow::ensure!(
-            begun.elapsed() < AGREED_WITHIN,
-            "a majority of the page servers has not agreed within {AGREED_WITHIN:?}, and still may; plurix members \
+            started_at.elapsed() < CHANGE_TIMEOUT,
+            "a majority of the page servers has not agreed within {CHANGE_TIMEOUT:?}, and still may; plurix members \
              list tells"
         );
-        std::thread::sleep(LOOK_EVERY);
-        let now = match ordered.elapsed() > ORDER_AGAIN {
+        std::thread::sleep(POLL_INTERVAL);
+        let result = match sent_at.elapsed() > RESEND_INTERVAL {
             // Whoever led may have given way to another one before it was done.
             true => {
-                ordered = Instant::now();
-                plurix::change_servers(address, credentials.clone(), server, joins)
+                sent_at = Instant::now();
+                plurix::change_servers(address, credentials.clone(), server, is_add)
             }
             false => plurix::status(address, credentials.clone()),
         };
         // There is none that leads while the one that leaves gives way.
-        status = now.unwrap_or(status);
+        status = result.unwrap_or(status);
     }
     Ok(status)
 }
 
 /// Prints the page servers.
-pub(crate) fn show(status: &Status) {
+pub(crate) fn print_servers(status: &Status) {
     let rows = status.servers.iter().map(|server| {
         vec![
             server.address.clone(),
             server.role.clone(),
             server
-                .behind
+                .lag
                 .map_or_else(|| "-".to_owned(), |it| it.to_string()),
         ]
     });

@@ -4,11 +4,11 @@ use clap::Args;
 use plurix::net::{Address, Credentials};
 use plurix::{Options, Station};
 
-use crate::contact::Protection;
+use crate::connect_args::SecurityArgs;
 use crate::join::join_running;
 
 #[derive(Debug, Args)]
-pub(crate) struct Target {
+pub(crate) struct ObserverArgs {
     /// The page server: HOST:PORT, or unix:PATH.
     #[arg(value_name = "ADDRESS", required_unless_present = "join")]
     address: Option<Address>,
@@ -16,10 +16,10 @@ pub(crate) struct Target {
     #[arg(long, value_name = "ADDR", conflicts_with = "address")]
     join: Option<Address>,
     #[command(flatten)]
-    protection: Protection,
+    protection: SecurityArgs,
 }
 
-impl Target {
+impl ObserverArgs {
     pub(crate) fn address(&self) -> &Address {
         let address = self.address.as_ref().or(self.join.as_ref());
         address.expect("the grammar asks for one of them")
@@ -27,11 +27,11 @@ impl Target {
 
     /// What is shown to the page server.
     pub(crate) fn credentials(&self) -> anyhow::Result<Credentials> {
-        self.protection.read()
+        self.protection.load_credentials()
     }
 
     /// A station that only looks, and sees all that was committed before.
-    pub(crate) fn observe(&self) -> anyhow::Result<Station> {
+    pub(crate) fn join_observer(&self) -> anyhow::Result<Station> {
         self.join(false)
     }
 
@@ -48,17 +48,17 @@ impl Target {
 
 /// A heap as it is, or as its newest checkpoint has it.
 #[derive(Debug, Args)]
-pub(crate) struct State {
+pub(crate) struct InspectArgs {
     #[command(flatten)]
-    target: Target,
+    target: ObserverArgs,
     /// Look at the newest checkpoint, which any page server can show, and do not trouble the one that leads.
     #[arg(long)]
     snapshot: bool,
 }
 
-impl State {
+impl InspectArgs {
     /// A station that only looks.
-    pub(crate) fn observe(&self) -> anyhow::Result<Station> {
+    pub(crate) fn join_observer(&self) -> anyhow::Result<Station> {
         self.target.join(self.snapshot)
     }
 }

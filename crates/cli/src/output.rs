@@ -16,109 +16,109 @@ use serde::Serialize;
 use crate::Exit;
 
 /// Lines that may wait for their reader.
-const WAITING_MAX: usize = 4096;
+const QUEUE_CAPACITY: usize = 4096;
 /// How long the last of them may keep a process that ends.
-const LAST_MAX: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-static BACKGROUND: OnceLock<Background> = OnceLock::new();
+static BACKGROUND: OnceLock<BackgroundWriter> = OnceLock::new();
 
 /// Where lines go if nobody here shall wait for their reader.
 #[derive(Debug)]
-struct Background {
+struct BackgroundWriter {
     lines: SyncSender<Line>,
-    left_out: AtomicU64,
+    dropped: AtomicU64,
 }
 
 #[derive(Debug)]
 enum Line {
-    Output(String),
-    Note(String),
+    Stdout(String),
+    Stderr(String),
     /// Tells that all before it are written.
-    Last(Sender<()>),
+    Flush(Sender<()>),
 }
 
-/// From here on nobody waits for those who read; to be called once, before [`end`].
-pub(crate) fn never_wait() -> io::Result<()> {
-    let (lines, waiting) = sync_channel(WAITING_MAX);
+/// From here on nobody waits for those who read; to be called once, before [`flush_background`].
+pub(crate) fn start_background_writer() -> io::Result<()> {
+    let (lines, queue) = sync_channel(QUEUE_CAPACITY);
     let thread = thread::Builder::new().name("plurix-lines".to_owned());
-    thread.spawn(move || write_all(&waiting))?;
-    let left_out = AtomicU64::new(0);
-    let set = BACKGROUND.set(Background { lines, left_out });
+    thread.spawn(move || write_all(&queue))?;
+    let dropped = AtomicU64::new(0);
+    let set = BACKGROUND.set(BackgroundWriter { lines, dropped });
     set.expect("it is called once");
     Ok(())
 }
 
-fn write_all(waiting: &Receiver<Line>) {
-    for line in waiting {
+fn write_all(queue: &Receiver<Line>) {
+    for line in queue {
         match line {
-            Line::Output(text) => write_line(text),
-            Line::Note(text) => write_note(text),
+            Line::Stdout(text) => write_stdout(text),
+            Line::Stderr(text) => write_stderr(text),
             // If it has waited for too long, it has ended.
-            Line::Last(written) => drop(written.send(())),
+            Line::Flush(written) => drop(written.send(())),
         }
-        let left_out = BACKGROUND
+        let dropped = BACKGROUND
             .get()
-            .map_or(0, |it| it.left_out.swap(0, Ordering::Relaxed));
-        if left_out > 0 {
-            write_note(format_args!(
-                "{left_out} lines were left out, since nobody read those before them"
+            .map_or(0, |it| it.dropped.swap(0, Ordering::Relaxed));
+        if dropped > 0 {
+            write_stderr(format_args!(
+                "{dropped} lines were left out, since nobody read those before them"
             ));
         }
     }
 }
 
 /// Waits a moment until all is written that nobody has waited for.
-pub(crate) fn end() {
+pub(crate) fn flush_background() {
     let (written, is_written) = channel();
-    if send(|| Line::Last(written)) {
+    if enqueue(|| Line::Flush(written)) {
         // Who has not read by now will not.
-        let _ = is_written.recv_timeout(LAST_MAX);
+        let _ = is_written.recv_timeout(FLUSH_TIMEOUT);
     }
 }
 
 /// Leaves a line to be written, if nobody shall wait for that.
-fn send(line: impl FnOnce() -> Line) -> bool {
+fn enqueue(line: impl FnOnce() -> Line) -> bool {
     let Some(background) = BACKGROUND.get() else {
         return false;
     };
     if background.lines.try_send(line()).is_err() {
-        background.left_out.fetch_add(1, Ordering::Relaxed);
+        background.dropped.fetch_add(1, Ordering::Relaxed);
     }
     true
 }
 
 /// Writes a line to standard output.
-pub(crate) fn line(text: impl Display) {
-    if !send(|| Line::Output(text.to_string())) {
-        write_line(text);
+pub(crate) fn print_line(text: impl Display) {
+    if !enqueue(|| Line::Stdout(text.to_string())) {
+        write_stdout(text);
     }
 }
 
-fn write_line(text: impl Display) {
+fn write_stdout(text: impl Display) {
     let mut out = io::stdout().lock();
     // A reader that has gone misses nothing that it wanted.
     let _ = writeln!(out, "{text}").and_then(|()| out.flush());
 }
 
 /// Writes a line to standard error.
-pub(crate) fn note(text: impl Display) {
-    if !send(|| Line::Note(text.to_string())) {
-        write_note(text);
+pub(crate) fn eprint_line(text: impl Display) {
+    if !enqueue(|| Line::Stderr(text.to_string())) {
+        write_stderr(text);
     }
 }
 
-fn write_note(text: impl Display) {
+fn write_stderr(text: impl Display) {
     // As above.
     let _ = writeln!(io::stderr().lock(), "{text}");
 }
 
 /// Standard error for a log, whose every write is a line.
 #[derive(Debug)]
-pub(crate) struct Notes;
+pub(crate) struct StderrWriter;
 
-impl Write for Notes {
+impl Write for StderrWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        note(String::from_utf8_lossy(line).trim_end());
+        eprint_line(String::from_utf8_lossy(line).trim_end());
         Ok(line.len())
     }
 
@@ -127,16 +127,16 @@ impl Write for Notes {
     }
 }
 
-/// Ends a command with what it has `found`: in JSON, if that is wished, or as `show` shows it to people.
-pub(crate) fn reply<T: Serialize>(
-    in_json: bool,
-    found: &T,
-    show: impl FnOnce(&T),
+/// Ends a command with what it has `result`: in JSON, if that is wished, or as `print_text` shows it to people.
+pub(crate) fn print_result<T: Serialize>(
+    as_json: bool,
+    result: &T,
+    print_text: impl FnOnce(&T),
 ) -> anyhow::Result<Exit> {
-    if in_json {
-        line(serde_json::to_string_pretty(found)?);
+    if as_json {
+        print_line(serde_json::to_string_pretty(result)?);
     } else {
-        show(found);
+        print_text(result);
     }
     Ok(Exit::Done)
 }

@@ -9,23 +9,23 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Args;
 use plurix::net::Address;
-use plurix::{PageServer, ServerError, ServerOptions, Stop};
-use plurix_backup::Copier;
+use plurix::{PageServer, ServerError, ServerOptions, StopHandle};
+use plurix_backup::BackupAgent;
 use rustix::process::Signal;
 
-use crate::images::{ImagesOptions, SharedCopies};
+use crate::backup::{BackupArgs, SharedBackupStatus};
 use crate::member_events::{MemberEvent, Reporter};
 use crate::metrics::MetricsOptions;
-use crate::moment::Moment;
 use crate::ready::{Ready, ServerReady};
-use crate::restore_point::Restore;
+use crate::restore_point::RestoreArgs;
 use crate::server_settings::ServerSettings;
-use crate::supervised::Supervised;
+use crate::supervised::SupervisorArgs;
 use crate::timeline::{Details, Lane, TimelineFile, details};
-use crate::{Exit, Usage, signals};
+use crate::timestamp::Timestamp;
+use crate::{Exit, UsageError, signals};
 
 /// The other page servers are usually found sooner.
-const WAITING_MAX: Duration = Duration::from_secs(2);
+const PEER_WAIT_NOTICE_DELAY: Duration = Duration::from_secs(2);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -66,7 +66,7 @@ pub(crate) struct Options {
     #[arg(long, conflicts_with = "peers")]
     alone: bool,
     #[command(flatten)]
-    restore: Restore,
+    restore: RestoreArgs,
     /// Write what happened when to this file at the end: a page (.html), a picture (.svg), or a trace
     /// for ui.perfetto.dev (.json).
     #[arg(long, value_name = "FILE")]
@@ -75,11 +75,11 @@ pub(crate) struct Options {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    images: ImagesOptions,
+    images: BackupArgs,
     #[command(flatten)]
     metrics: MetricsOptions,
     #[command(flatten)]
-    supervised: Supervised,
+    supervised: SupervisorArgs,
     #[command(flatten)]
     settings: ServerSettings,
 }
@@ -87,88 +87,91 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     // In order, so that the log is marked clean: what is not clean costs a rollback if the power
     // fails before the next start.
-    options.supervised.end_with_supervisor(Signal::TERM)?;
-    let nowhere = Address::Unix(PathBuf::new());
-    let mut wished = ServerOptions::new(&options.dir, nowhere);
+    options.supervised.exit_with_supervisor(Signal::TERM)?;
+    let placeholder = Address::Unix(PathBuf::new());
+    let mut config = ServerOptions::new(&options.dir, placeholder);
     let peers = options.peers.clone();
-    wished.servers = peers.map_or_else(Vec::new, Address::into_all);
-    wished.listen = match (options.listen.as_slice(), wished.servers.is_empty()) {
+    config.servers = peers.map_or_else(Vec::new, Address::into_vec);
+    config.listen = match (options.listen.as_slice(), config.servers.is_empty()) {
         ([], true) => vec!["127.0.0.1:7700".parse()?],
-        ([], false) => vec![PageServer::own_address(&wished.servers).map_err(misplaced)?],
+        ([], false) => vec![PageServer::own_address(&config.servers).map_err(with_option_hint)?],
         (given, _) => given.to_vec(),
     };
-    options.settings.check_servers(wished.servers.len())?;
-    if !wished.servers.is_empty() && options.restore.point().is_some() {
+    options.settings.check_servers(config.servers.len())?;
+    if !config.servers.is_empty() && options.restore.point().is_some() {
         let text = "--restore: a heap of several page servers goes back while one has it alone; start that with --alone instead of --peers first";
-        return Err(Usage(text.to_owned()).into());
+        return Err(UsageError(text.to_owned()).into());
     }
-    options.settings.apply(&mut wished)?;
-    wished.restore = options.restore.point();
-    wished.is_alone = options.alone;
-    wished.address.clone_from(&options.reached_at);
+    options.settings.apply(&mut config)?;
+    config.restore = options.restore.point();
+    config.force_standalone = options.alone;
+    config.address.clone_from(&options.reached_at);
     let timeline = options.timeline.as_ref();
     let reporter = options.supervised.reporter(Lane::Server(0), timeline)?;
-    let served = serve(wished, &reporter, options);
-    let written = reporter.end();
+    let served = serve(config, &reporter, options);
+    let written = reporter.finish();
     served?;
     written?;
     Ok(Exit::Done)
 }
 
-fn serve(wished: ServerOptions, reporter: &Reporter, options: &Options) -> anyhow::Result<()> {
+fn serve(config: ServerOptions, reporter: &Reporter, options: &Options) -> anyhow::Result<()> {
     // As process 1 of a container, it would not end by a signal that nobody waits for.
-    let stop = Arc::new(Mutex::new(None::<Arc<Stop>>));
-    let asked = Arc::clone(&stop);
-    signals::on_stop(move || match &*lock(&asked) {
+    let stop = Arc::new(Mutex::new(None::<Arc<StopHandle>>));
+    let signal_stop = Arc::clone(&stop);
+    signals::on_stop(move || match &*lock(&signal_stop) {
         Some(stop) => stop.stop(),
         // It reads, and has begun nothing; or it has ended.
         None => exit(0),
     })?;
     let monitor = Arc::new(OnceLock::new());
-    let copies = SharedCopies::default();
-    let metrics = (options.metrics).serve(Arc::clone(&monitor), Arc::clone(&copies))?;
-    let mut begun = None;
-    let found = say_if_waiting(&wished.servers, reporter)?;
-    let opened = PageServer::open_with(wished, || begun = Some(lock(&stop)));
-    drop(found);
-    let mut server = opened.map_err(misplaced)?;
-    if let Some(mut stop) = begun {
+    let backup_status = SharedBackupStatus::default();
+    let metrics = (options.metrics).serve(Arc::clone(&monitor), Arc::clone(&backup_status))?;
+    let mut stop_guard = None;
+    let wait_guard = report_if_waiting(&config.servers, reporter)?;
+    let opened = PageServer::open_with(config, || stop_guard = Some(lock(&stop)));
+    drop(wait_guard);
+    let mut server = opened.map_err(with_option_hint)?;
+    if let Some(mut stop) = stop_guard {
         *stop = Some(server.stop_handle());
     }
-    let of_server = reporter.clone();
-    server.on_notice(move |notice| of_server.notice(&notice));
+    let event_reporter = reporter.clone();
+    server.on_event(move |event| event_reporter.server_event(&event));
     monitor.get_or_init(|| server.monitor());
-    let ready = ServerReady::of(&server, metrics);
+    let ready = ServerReady::new(&server, metrics);
     reporter.ready(&Ready::PageServer(ready), options.json);
-    tell_replay(reporter, &server);
-    if let Some(damage) = &server.started().repaired {
-        reporter.say(MemberEvent::notice(format_args!(
+    report_replay(reporter, &server);
+    if let Some(damage) = &server.startup_info().repaired {
+        reporter.report(MemberEvent::notice(format_args!(
             "warning: the heap here was damaged, and is a copy of another page server's now; nothing is \
              lost: {damage}"
         )));
     }
-    for passed in &server.started().passed_over {
-        reporter.say(MemberEvent::notice(format_args!(
-            "warning: {passed}; nothing is lost, for the one before it and the log say the same"
+    for skipped in &server.startup_info().skipped_checkpoints {
+        reporter.report(MemberEvent::notice(format_args!(
+            "warning: {skipped}; nothing is lost, for the one before it and the log say the same"
         )));
     }
-    let copier = options.images.start(&options.dir, reporter, copies)?;
+    let backup_agent = options
+        .images
+        .start(&options.dir, reporter, backup_status)?;
     let ran = server.run();
     // Whoever does not want to wait for the copy of the last checkpoint ends this at once by another signal.
     *lock(&stop) = None;
-    let backed_up = copier.map_or(Ok(()), Copier::finish);
+    let backed_up = backup_agent.map_or(Ok(()), BackupAgent::finish);
     ran?;
     backed_up.context("the page server stopped cleanly, but its final backup failed")
 }
 
 /// Says so if the other page servers cannot be found for a while. Ends when what it returns is dropped.
-fn say_if_waiting(servers: &[Address], reporter: &Reporter) -> anyhow::Result<Sender<()>> {
-    let (found, is_found) = channel();
+fn report_if_waiting(servers: &[Address], reporter: &Reporter) -> anyhow::Result<Sender<()>> {
+    let (guard, guard_dropped) = channel();
     if !servers.is_empty() {
         let (reporter, servers) = (reporter.clone(), Address::Any(servers.to_vec()));
         let wait = move || {
-            if is_found.recv_timeout(WAITING_MAX) == Err(RecvTimeoutError::Timeout) {
-                reporter.say(MemberEvent::notice(format_args!(
+            if guard_dropped.recv_timeout(PEER_WAIT_NOTICE_DELAY) == Err(RecvTimeoutError::Timeout)
+            {
+                reporter.report(MemberEvent::notice(format_args!(
                     "waits for the other page servers, of which most must be there: {servers}"
                 )));
             }
@@ -176,17 +179,17 @@ fn say_if_waiting(servers: &[Address], reporter: &Reporter) -> anyhow::Result<Se
         let thread = std::thread::Builder::new().name("plurix-waiting".to_owned());
         thread.spawn(wait).context("cannot start a thread")?;
     }
-    Ok(found)
+    Ok(guard)
 }
 
 /// Who is given addresses of others alone has been called in the wrong way.
-fn misplaced(error: ServerError) -> anyhow::Error {
+fn with_option_hint(error: ServerError) -> anyhow::Error {
     match error {
-        ServerError::NotAmong => Usage(format!("--peers: {error}")).into(),
-        ServerError::SnoopingInPlain => {
-            Usage(format!("--snoop: {error} (--insecure-plain)")).into()
+        ServerError::OwnAddressUnknown => UsageError(format!("--peers: {error}")).into(),
+        ServerError::InsecureSnooping => {
+            UsageError(format!("--snoop: {error} (--insecure-plain)")).into()
         }
-        ServerError::OneOfSeveral => anyhow::anyhow!("{error} (--peers, --alone)"),
+        ServerError::ReplicatedHeap => anyhow::anyhow!("{error} (--peers, --alone)"),
         error => error.into(),
     }
 }
@@ -197,15 +200,15 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// How long reading the log took. What follows it, the begin of a term and the sockets, is counted
 /// neither here nor there, so the span ends a little late.
-fn tell_replay(reporter: &Reporter, server: &PageServer) {
-    let (started, end) = (server.started(), Moment::now());
+fn report_replay(reporter: &Reporter, server: &PageServer) {
+    let (started, end) = (server.startup_info(), Timestamp::now());
     let name = "replay".to_owned();
-    reporter.say(MemberEvent::Begin {
+    reporter.report(MemberEvent::Begin {
         name: name.clone(),
-        at: end.before(started.replay),
-        details: details([("records", started.records.into())]),
+        at: end.before(started.replay_time),
+        details: details([("records", started.replayed_records.into())]),
     });
-    reporter.say(MemberEvent::End {
+    reporter.report(MemberEvent::End {
         name,
         at: end,
         details: Details::new(),

@@ -3,11 +3,11 @@
 use std::str::FromStr;
 
 use clap::Args;
-use plurix::{PageBlock, PageUse, RunInsight};
+use plurix::{PageRangeInfo, PageSpan, PageUse};
 use serde::Serialize;
 
-use crate::observer::Target;
-use crate::units::show_bytes;
+use crate::observer::ObserverArgs;
+use crate::units::format_bytes;
 use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\
@@ -19,17 +19,17 @@ A page has 4 KiB. Of a long block the page server is asked about the first pages
 
 const PAGE_BYTES: u64 = 4096;
 /// Pages of one block that the page server is asked about; it answers so many times as many at once.
-const ASKED_PAGES: u64 = 256;
-const ASKED_BLOCKS: usize = 4096;
+const QUERY_PAGES_PER_BLOCK: u64 = 256;
+const BLOCKS_PER_QUERY: usize = 4096;
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
     #[command(flatten)]
-    target: Target,
+    target: ObserverArgs,
     /// The pages FIRST..END, END not among them; either may be left out.
     #[arg(long, default_value = "..")]
-    range: Range,
+    range: PageRange,
     /// So many blocks at most.
     #[arg(long, value_name = "N", default_value_t = 1000)]
     limit: usize,
@@ -40,25 +40,25 @@ pub(crate) struct Options {
 
 /// Some pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Range {
+struct PageRange {
     first: u32,
     end: u64,
 }
 
-impl FromStr for Range {
+impl FromStr for PageRange {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("'{text}' are no pages; write them like 32..100, 32.. or ..100");
-        let (first, end) = text.split_once("..").ok_or_else(wrong)?;
+        let invalid = || format!("'{text}' are no pages; write them like 32..100, 32.. or ..100");
+        let (first, end) = text.split_once("..").ok_or_else(invalid)?;
         let number = |text: &str, default: u64| match text {
             "" => Ok(default),
-            _ => text.parse().map_err(|_| wrong()),
+            _ => text.parse().map_err(|_| invalid()),
         };
-        let first = u32::try_from(number(first, 0)?).map_err(|_| wrong())?;
+        let first = u32::try_from(number(first, 0)?).map_err(|_| invalid())?;
         let end = number(end, u64::MAX)?;
         if u64::from(first) >= end {
-            return Err(wrong());
+            return Err(invalid());
         }
         Ok(Self { first, end })
     }
@@ -67,10 +67,10 @@ impl FromStr for Range {
 #[derive(Debug, Serialize)]
 struct Output {
     #[serde(flatten)]
-    block: PageBlock,
+    block: PageSpan,
     /// How many of its pages somebody holds, of those that were asked about.
     held_pages: u64,
-    asked_pages: u64,
+    queried_pages: u64,
     /// The lives that hold any of these.
     holders: Vec<u64>,
     /// The newest commit that wrote any of them; none if none did.
@@ -78,43 +78,47 @@ struct Output {
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
-    let Range { first, end } = options.range;
+    let PageRange { first, end } = options.range;
     let blocks = options
         .target
-        .observe()?
+        .join_observer()?
         .page_map(first, end, options.limit)?;
     let credentials = options.target.credentials()?;
-    let mut told = Vec::new();
-    for some in blocks.chunks(ASKED_BLOCKS) {
-        let runs: Vec<_> = some.iter().map(asked).collect();
-        let found = plurix::page_holders(options.target.address(), credentials.clone(), &runs)?;
-        let some = some.iter().zip(&runs).zip(&found);
-        told.extend(some.map(|((block, run), found)| Output::of(block, run.1, found)));
+    let mut entries = Vec::new();
+    for batch in blocks.chunks(BLOCKS_PER_QUERY) {
+        let ranges: Vec<_> = batch.iter().map(query_range).collect();
+        let infos = plurix::page_holders(options.target.address(), credentials.clone(), &ranges)?;
+        let batch = batch.iter().zip(&ranges).zip(&infos);
+        entries.extend(batch.map(|((block, range), info)| Output::of(block, range.1, info)));
     }
-    output::reply(options.json, &told, |told| show(told))
+    output::print_result(options.json, &entries, |entries| print_text(entries))
 }
 
 /// What the page server is asked about a block.
-fn asked(block: &PageBlock) -> (u32, u32) {
-    (block.page, block.pages.min(ASKED_PAGES) as u32)
+fn query_range(block: &PageSpan) -> (u32, u32) {
+    (block.page, block.pages.min(QUERY_PAGES_PER_BLOCK) as u32)
 }
 
 impl Output {
-    fn of(block: &PageBlock, asked: u32, found: &RunInsight) -> Self {
+    fn of(block: &PageSpan, queried_pages: u32, info: &PageRangeInfo) -> Self {
         Self {
             block: block.clone(),
-            held_pages: found.held_pages,
-            asked_pages: asked.into(),
-            holders: found.holders.iter().map(|life| life.0).collect(),
-            last_commit: (found.version > 0).then_some(found.version),
+            held_pages: info.held_pages,
+            queried_pages: queried_pages.into(),
+            holders: info
+                .holders
+                .iter()
+                .map(|incarnation| incarnation.0)
+                .collect(),
+            last_commit: (info.version > 0).then_some(info.version),
         }
     }
 }
 
-fn show(told: &[Output]) {
-    let rows = told.iter().map(|one| {
-        let what = match &one.block.what {
-            PageUse::Management { part } => (*part).to_owned(),
+fn print_text(entries: &[Output]) {
+    let rows = entries.iter().map(|entry| {
+        let usage = match &entry.block.kind {
+            PageUse::Metadata { part } => (*part).to_owned(),
             PageUse::Free => "free".to_owned(),
             PageUse::Idle { arena } => format!("idle, arena {arena}"),
             PageUse::Slab {
@@ -123,27 +127,28 @@ fn show(told: &[Output]) {
                 blocks,
                 used,
             } => format!("slab of {block_bytes} B, {used} of {blocks} used, arena {arena}"),
-            PageUse::Run => "block".to_owned(),
+            PageUse::Extent => "block".to_owned(),
             _ => "other".to_owned(),
         };
-        let more = if one.block.pages > one.asked_pages {
+        let more = if entry.block.pages > entry.queried_pages {
             "+"
         } else {
             ""
         };
         vec![
-            one.block.page.to_string(),
-            one.block.pages.to_string(),
-            show_bytes(one.block.pages * PAGE_BYTES),
-            what,
-            format!("{}{more}", one.held_pages),
-            one.holders.len().to_string(),
-            one.last_commit
+            entry.block.page.to_string(),
+            entry.block.pages.to_string(),
+            format_bytes(entry.block.pages * PAGE_BYTES),
+            usage,
+            format!("{}{more}", entry.held_pages),
+            entry.holders.len().to_string(),
+            entry
+                .last_commit
                 .map_or("-".to_owned(), |commit| commit.to_string()),
         ]
     });
-    let head = "page|pages|bytes|what|held|stations|last commit";
-    table::print(head, rows);
+    let header = "page|pages|bytes|what|held|stations|last commit";
+    table::print(header, rows);
 }
 
 #[cfg(test)]
@@ -151,13 +156,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_are_read() {
-        let range = |first, end| Ok(Range { first, end });
+    fn page_ranges_are_parsed() {
+        let range = |first, end| Ok(PageRange { first, end });
         assert_eq!("3..7".parse(), range(3, 7));
         assert_eq!("3..".parse(), range(3, u64::MAX));
         assert_eq!("..".parse(), range(0, u64::MAX));
-        for wrong in ["", "3", "7..3", "3..3", "a..b", "-1..2", "99999999999.."] {
-            assert!(wrong.parse::<Range>().is_err(), "{wrong}");
+        for invalid in ["", "3", "7..3", "3..3", "a..b", "-1..2", "99999999999.."] {
+            assert!(invalid.parse::<PageRange>().is_err(), "{invalid}");
         }
     }
 }

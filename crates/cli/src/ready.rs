@@ -4,10 +4,10 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use plurix::{PageServer, PassedOver, Station};
+use plurix::{PageServer, Skipped, Station};
 use serde::{Deserialize, Serialize};
 
-use crate::units::{show_bytes, show_duration};
+use crate::units::{format_bytes, format_duration};
 
 /// The one line of JSON of a member that is ready.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -27,16 +27,16 @@ pub(crate) struct ServerReady {
     /// The checkpoint that it started from.
     pub(crate) checkpoint: Option<u32>,
     /// What could not be used, and why.
-    pub(crate) passed_over: Vec<String>,
+    pub(crate) skipped: Vec<String>,
     pub(crate) records: u64,
     pub(crate) replay_ms: f64,
     pub(crate) heap_bytes: u64,
-    pub(crate) heap_is_smaller: bool,
+    pub(crate) is_heap_reduced: bool,
     pub(crate) addresses: Vec<String>,
     pub(crate) torn: Option<String>,
     /// It is the only one, or leads the others.
     #[serde(default)]
-    pub(crate) leads: bool,
+    pub(crate) is_leader: bool,
     pub(crate) rolled_back: bool,
     /// The cut of the checkpoint that the heap went back to, as it was told to.
     pub(crate) restored: Option<u64>,
@@ -53,8 +53,8 @@ pub(crate) struct StationReady {
 }
 
 impl ServerReady {
-    pub(crate) fn of(server: &PageServer, metrics: Option<SocketAddr>) -> Self {
-        let started = server.started();
+    pub(crate) fn new(server: &PageServer, metrics: Option<SocketAddr>) -> Self {
+        let started = server.startup_info();
         Self {
             cluster: started.cluster.to_string(),
             term: started.term.0,
@@ -64,14 +64,18 @@ impl ServerReady {
                 .checkpoint
                 .as_ref()
                 .map(|checkpoint| checkpoint.id.0),
-            passed_over: started.passed_over.iter().map(passed_over).collect(),
-            records: started.records,
-            replay_ms: started.replay.as_secs_f64() * 1e3,
+            skipped: started
+                .skipped_checkpoints
+                .iter()
+                .map(describe_skipped)
+                .collect(),
+            records: started.replayed_records,
+            replay_ms: started.replay_time.as_secs_f64() * 1e3,
             heap_bytes: started.heap_bytes,
-            heap_is_smaller: started.heap_is_smaller,
+            is_heap_reduced: started.heap_size_reduced,
             addresses: server.addresses().iter().map(ToString::to_string).collect(),
-            torn: started.torn.clone(),
-            leads: server.leads(),
+            torn: started.torn_tail.clone(),
+            is_leader: server.is_leader(),
             rolled_back: started.rolled_back,
             restored: started.restored.then_some(started.commit.0),
             metrics: metrics.map(|address| address.to_string()),
@@ -79,21 +83,21 @@ impl ServerReady {
     }
 
     /// How long reading the log took.
-    pub(crate) fn replay(&self) -> Duration {
+    pub(crate) fn replay_time(&self) -> Duration {
         Duration::try_from_secs_f64(self.replay_ms / 1e3).unwrap_or_default()
     }
 }
 
 /// What was passed over, for people.
-fn passed_over(passed: &PassedOver) -> String {
-    match passed.checkpoint {
-        Some(id) => format!("checkpoint {} was passed over: {}", id.0, passed.why),
-        None => passed.why.clone(),
+fn describe_skipped(entry: &Skipped) -> String {
+    match entry.checkpoint {
+        Some(id) => format!("checkpoint {} was passed over: {}", id.0, entry.reason),
+        None => entry.reason.clone(),
     }
 }
 
 impl StationReady {
-    pub(crate) fn of(station: &Station) -> Self {
+    pub(crate) fn new(station: &Station) -> Self {
         Self {
             station: station.number(),
             incarnation: station.incarnation().0,
@@ -124,17 +128,17 @@ impl fmt::Display for ServerReady {
             self.checkpoint
                 .map_or_else(String::new, |id| format!("from checkpoint {id}, ")),
             self.records,
-            show_duration(self.replay()),
-            show_bytes(self.heap_bytes),
+            format_duration(self.replay_time()),
+            format_bytes(self.heap_bytes),
         )?;
-        if !self.leads {
+        if !self.is_leader {
             f.write_str("; another page server leads")?;
         }
-        if self.heap_is_smaller {
+        if self.is_heap_reduced {
             f.write_str(" (smaller than the usual 1 TiB: the system allows no more)")?;
         }
-        for passed in &self.passed_over {
-            write!(f, "; {passed}")?;
+        for entry in &self.skipped {
+            write!(f, "; {entry}")?;
         }
         if let Some(torn) = &self.torn {
             write!(f, "; cut off what was left unfinished: {torn}")?;

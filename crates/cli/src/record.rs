@@ -12,8 +12,8 @@ use plurix_apps::replay::{NativeError, RecordCommand, record_native};
 use serde_json::json;
 use signal_hook::consts::SIGINT;
 
-use crate::units::{show_bytes, show_duration};
-use crate::{Exit, INTERRUPTED, Usage, output, signals};
+use crate::units::{format_bytes, format_duration};
+use crate::{EXIT_INTERRUPTED, Exit, UsageError, output, signals};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -57,11 +57,11 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
         Some(app) if native.is_empty() => app.record()?,
         None if !native.is_empty() => {
             let directory = tempfile::tempdir()?;
-            let place = directory.path().to_owned();
+            let temp_path = directory.path().to_owned();
             signals::on_stop(move || {
                 // The program has heard of Ctrl-C as well; what it has left goes.
-                let _ = fs::remove_dir_all(&place);
-                exit(i32::from(INTERRUPTED));
+                let _ = fs::remove_dir_all(&temp_path);
+                exit(i32::from(EXIT_INTERRUPTED));
             })?;
             match record_native(&native, directory.path()) {
                 Err(NativeError::Failed(status)) if status.signal() == Some(SIGINT) => {
@@ -71,32 +71,35 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
             }
         }
         _ => {
-            let what = "what is to be recorded? One APP, or --native PROGRAM";
-            return Err(Usage(what.to_owned()).into());
+            let message = "what is to be recorded? One APP, or --native PROGRAM";
+            return Err(UsageError(message.to_owned()).into());
         }
     };
     let encoded = recorded.trace.encode();
     fs::write(&out, &encoded).with_context(|| format!("cannot write {}", out.display()))?;
     let (events, bytes) = (recorded.trace.events(), encoded.len() as u64);
-    let (alone, took) = (recorded.alone.as_secs_f64(), recorded.took.as_secs_f64());
-    let told = json!({
+    let (untraced, traced) = (
+        recorded.untraced_time.as_secs_f64(),
+        recorded.traced_time.as_secs_f64(),
+    );
+    let summary = json!({
         "trace": out,
         "workers": recorded.trace.workers.len(),
         "phases": recorded.trace.phases(),
         "events": events,
         "bytes": bytes,
         "bytes_per_event": bytes as f64 / events as f64,
-        "alone_s": alone,
-        "took_s": took,
+        "alone_s": untraced,
+        "took_s": traced,
     });
-    output::reply(json, &told, |_| {
-        output::line(format_args!(
+    output::print_result(json, &summary, |_| {
+        output::print_line(format_args!(
             "{}: {events} events in {}, {:.2} bytes each; recording took {}, {:.1} times as long as the program",
             out.display(),
-            show_bytes(bytes),
+            format_bytes(bytes),
             bytes as f64 / events as f64,
-            show_duration(recorded.took),
-            took / alone
+            format_duration(recorded.traced_time),
+            traced / untraced
         ));
     })?;
     Ok(Exit::Done)

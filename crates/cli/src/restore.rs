@@ -9,9 +9,9 @@ use plurix::CheckpointId;
 use plurix_backup::{Backup, Backups, Location, Selection, TimelineChoice};
 use serde::Serialize;
 
-use crate::checkpoint::{Imported, age_ms, calendar, parse_id, showing};
-use crate::images::{TIMEOUT, parse_timeout};
-use crate::units::{parse_bytes, show_bytes};
+use crate::backup::{DEFAULT_TIMEOUT, parse_timeout};
+use crate::checkpoint::{Imported, age_ms, calendar, parse_id, with_progress};
+use crate::units::{format_bytes, parse_bytes};
 use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\
@@ -52,7 +52,7 @@ pub(crate) struct Options {
     #[arg(long, conflicts_with_all = ["dir", "list"])]
     verify: bool,
     /// Fail if the location makes no progress for this long.
-    #[arg(long, value_name = "TIME", default_value = TIMEOUT, value_parser = parse_timeout)]
+    #[arg(long, value_name = "TIME", default_value = DEFAULT_TIMEOUT, value_parser = parse_timeout)]
     timeout: Duration,
     /// Size of the first segment of the log.
     #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = parse_bytes)]
@@ -72,7 +72,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         return restore(options, &backups, selection, dir);
     }
     let found = if options.verify {
-        showing("verifying", |progress| backups.verify(selection, progress))?
+        with_progress("verifying", |progress| backups.verify(selection, progress))?
     } else {
         backups.list()?
     };
@@ -83,8 +83,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         .iter()
         .map(|it| Row::new(it, options.verify, is_default(it)));
     let rows: Vec<_> = rows.collect();
-    output::reply(options.json, &rows, |rows| match rows[..] {
-        [] => output::line(format_args!("{} holds no backup", options.from)),
+    output::print_result(options.json, &rows, |rows| match rows[..] {
+        [] => output::print_line(format_args!("{} holds no backup", options.from)),
         _ => print(rows),
     })?;
     let broken = rows.iter().filter(|row| !row.problems.is_empty()).count();
@@ -92,7 +92,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         anyhow::bail!("{broken} of {} backups cannot be restored", rows.len());
     }
     if let (true, Err(error)) = (options.list && !rows.is_empty(), default) {
-        output::note(format_args!("warning: {error}"));
+        output::eprint_line(format_args!("warning: {error}"));
     }
     Ok(Exit::Done)
 }
@@ -106,17 +106,17 @@ fn restore(
     let found = backups.list()?;
     let backup = selection.choose(&found);
     let backup = backup.with_context(|| format!("cannot restore from {}", options.from))?;
-    let restored = showing("restoring", |progress| {
+    let restored = with_progress("restoring", |progress| {
         backups.restore(backup, dir, options.segment_bytes, progress)
     })?;
     if found.iter().any(|it| it.timeline() != backup.timeline()) {
-        output::note(format_args!(
+        output::eprint_line(format_args!(
             "restored checkpoint {} of timeline {}; --list shows the other timelines",
             backup.checkpoint(),
             backup.timeline().number
         ));
     }
-    Imported::new(dir, &restored).reply(options.json)
+    Imported::new(dir, &restored).print(options.json)
 }
 
 /// One backup in the output of `--list` and `--verify`.
@@ -167,8 +167,8 @@ fn print(rows: &[Row<'_>]) {
             row.checkpoint.to_string(),
             status.map(|it| it.commit.to_string()).unwrap_or_default(),
             status.map(|it| it.pages.to_string()).unwrap_or_default(),
-            status.map(|it| show_bytes(it.bytes)).unwrap_or_default(),
-            age.map(calendar::show_age).unwrap_or_default(),
+            status.map(|it| format_bytes(it.bytes)).unwrap_or_default(),
+            age.map(calendar::format_age).unwrap_or_default(),
             format!(
                 "{}{}",
                 row.state,
@@ -180,7 +180,7 @@ fn print(rows: &[Row<'_>]) {
     for row in rows {
         for problem in row.problems {
             let (timeline, checkpoint) = (row.timeline, row.checkpoint);
-            output::line(format_args!(
+            output::print_line(format_args!(
                 "timeline {timeline}, checkpoint {checkpoint}: {problem}"
             ));
         }

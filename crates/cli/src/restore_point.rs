@@ -6,13 +6,13 @@ use clap::Args;
 use plurix::checkpoints::{InspectError, inspect};
 use plurix::{CheckpointId, RestorePoint};
 
-use crate::Usage;
+use crate::UsageError;
 
 /// What stands for a number that was not given.
 const NEWEST: &str = "newest";
 
 #[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct Restore {
+pub(crate) struct RestoreArgs {
     /// Take the heap back to checkpoint N first, or to the newest: what was committed since is gone,
     /// and stations of before answer `RolledBack`.
     #[arg(
@@ -22,7 +22,7 @@ pub(crate) struct Restore {
     point: Option<RestorePoint>,
 }
 
-impl Restore {
+impl RestoreArgs {
     pub(crate) fn point(self) -> Option<RestorePoint> {
         self.point
     }
@@ -33,16 +33,18 @@ impl Restore {
             return Ok(());
         };
         let Some(dir) = dir else {
-            return Err(Usage("--restore: say in which directory, with --dir".to_owned()).into());
+            return Err(
+                UsageError("--restore: say in which directory, with --dir".to_owned()).into(),
+            );
         };
         let id = match point {
-            RestorePoint::Newest => None,
+            RestorePoint::Latest => None,
             RestorePoint::Checkpoint(id) => Some(id),
         };
         let found = inspect(dir).and_then(|found| found.checkpoint(id).map(drop));
         match found {
-            Err(error @ (InspectError::NoStore { .. } | InspectError::NoSuch(_))) => {
-                Err(Usage(format!("--restore: {error}")).into())
+            Err(error @ (InspectError::NoStore { .. } | InspectError::NotFound(_))) => {
+                Err(UsageError(format!("--restore: {error}")).into())
             }
             found => Ok(found?),
         }
@@ -52,7 +54,7 @@ impl Restore {
 fn parse(text: &str) -> Result<RestorePoint, String> {
     match text.parse() {
         Ok(id @ 1..) => Ok(RestorePoint::Checkpoint(CheckpointId(id))),
-        _ if text == NEWEST => Ok(RestorePoint::Newest),
+        _ if text == NEWEST => Ok(RestorePoint::Latest),
         _ => Err(format!(
             "'{text}' is no number of a checkpoint; 'plurix checkpoint list' shows them, and \
              --restore without one takes the newest"
@@ -65,8 +67,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_checkpoint_is_a_number_or_the_newest() {
-        let newest = Ok(RestorePoint::Newest);
+    fn restore_point_is_a_checkpoint_id_or_newest() {
+        let newest = Ok(RestorePoint::Latest);
         let seventh = Ok(RestorePoint::Checkpoint(CheckpointId(7)));
         assert_eq!((parse("newest"), parse("7")), (newest, seventh));
         for text in ["", "0", "-1", "bank", "4294967296"] {

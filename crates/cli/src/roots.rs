@@ -2,8 +2,8 @@
 
 use clap::Args;
 
-use crate::observer::State;
-use crate::units::show_bytes;
+use crate::observer::InspectArgs;
+use crate::units::format_bytes;
 use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\
@@ -17,24 +17,24 @@ The type is a fingerprint of the layout: two roots with the same one hold the sa
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
     #[command(flatten)]
-    state: State,
+    state: InspectArgs,
     /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
-    let roots = options.state.observe()?.roots()?;
-    output::reply(options.json, &roots, |roots| {
+    let roots = options.state.join_observer()?.roots()?;
+    output::print_result(options.json, &roots, |roots| {
         if roots.is_empty() {
-            return output::line("the heap has no roots");
+            return output::print_line("the heap has no roots");
         }
         let rows = roots.iter().map(|root| {
             vec![
                 root.name.clone(),
                 format!("{:016x}", root.fingerprint),
                 format!("{:#x}", root.offset),
-                show_bytes(root.bytes),
+                format_bytes(root.bytes),
             ]
         });
         table::print("name|type|offset|bytes", rows);

@@ -6,19 +6,19 @@ use std::time::Duration;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
 use plurix::net::Credentials;
-use plurix::team::LineOptions;
+use plurix::team::CheckpointPolicy;
 use plurix::{
     CheckpointOptions, CheckpointStrategy, Coherence, Compression, Durability, ServerOptions,
     Snooping, StationCheckpoints, UdpAddress,
 };
 
-use crate::Usage;
-use crate::contact::Protection;
+use crate::UsageError;
+use crate::connect_args::SecurityArgs;
 use crate::units::{one_of, parse_bytes, parse_duration};
 
 /// What is promised of a commit that was answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
-enum Promise {
+enum DurabilityLevel {
     /// It survives the death of every process; with several page servers, the same as replicated.
     #[default]
     Memory,
@@ -30,8 +30,8 @@ enum Promise {
     ReplicatedDurable,
 }
 
-impl Promise {
-    fn needs_several(self) -> bool {
+impl DurabilityLevel {
+    fn needs_replication(self) -> bool {
         matches!(self, Self::Replicated | Self::ReplicatedDurable)
     }
 
@@ -54,7 +54,7 @@ pub(crate) struct ServerSettings {
         value_enum,
         default_value_t
     )]
-    durability: Promise,
+    durability: DurabilityLevel,
     /// Where the bytes that a commit changes are: `update`: the page server has them, and sends them to whoever has a copy;
     /// `invalidate`: its station, until somebody needs them. What it alone has when it dies is lost.
     #[arg(long, global = true, default_value_t, value_parser = one_of(Coherence::ALL, Coherence::name))]
@@ -71,16 +71,16 @@ pub(crate) struct ServerSettings {
     )]
     pub(crate) station_checkpoints: StationCheckpoints,
     /// Hear the pages that stations of a team send each other, so that recovery lines bring only the rest:
-    /// `multicast[=GROUP:PORT]`: stations send pages to a group; `capture[=INTERFACE]`: to each other, and the page server
+    /// `multicast[=DEFAULT_MULTICAST_GROUP:PORT]`: stations send pages to a group; `capture[=INTERFACE]`: to each other, and the page server
     /// takes them from the wire, for which it needs root or CAP_NET_RAW. Pages cross the network as they are: not for
     /// clusters with keys or a secret.
     #[arg(long, global = true, value_name = "HOW", default_value = "off", value_parser = parse_snoop)]
-    snoop: Snoop,
+    snoop: SnoopConfig,
     /// Memory for pages that were heard.
     #[arg(long, global = true, value_name = "SIZE", default_value = "256MiB", value_parser = parse_bytes)]
     snoop_bytes: u64,
     #[command(flatten)]
-    protection: Protection,
+    protection: SecurityArgs,
     /// Size of a new heap: address space, not memory [default: 1TiB, or what the system allows].
     #[arg(long, global = true, value_name = "SIZE", value_parser = parse_bytes)]
     heap_bytes: Option<u64>,
@@ -99,12 +99,12 @@ pub(crate) struct ServerSettings {
     /// How checkpoints are taken, so that the log stays short: `nonblocking`: nobody waits;
     /// `blocking`: nobody commits until it is on disk; `log`: the log is folded into pages;
     /// `independent`: the same, and several page servers take turns; `none`: the log keeps everything.
-    #[arg(long, global = true, default_value = CheckpointStrategy::NonBlocking.name(), value_parser = checkpoints())]
-    checkpoint: Checkpoints,
+    #[arg(long, global = true, default_value = CheckpointStrategy::NonBlocking.name(), value_parser = checkpoint_mode_parser())]
+    checkpoint: CheckpointMode,
     /// A checkpoint so often, if anything changed: a time like 1s or 5min, or a size of changed
     /// pages like 256MiB.
-    #[arg(long, global = true, value_name = "TIME|SIZE", default_value = "1s", value_parser = parse_every)]
-    every: Every,
+    #[arg(long, global = true, value_name = "TIME|SIZE", default_value = "1s", value_parser = parse_interval)]
+    every: CheckpointInterval,
     /// Checkpoints that are kept, 2 to 1000; the heap can go back to each.
     #[arg(long, global = true, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(2..=1000))]
     keep: u32,
@@ -128,24 +128,25 @@ pub(crate) struct ServerSettings {
 }
 
 /// The group where pages are sent, unless another is given. Its addresses are for a network of one's own (RFC 2365).
-const GROUP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(239, 255, 80, 76), 7_686);
+const DEFAULT_MULTICAST_GROUP: SocketAddrV4 =
+    SocketAddrV4::new(Ipv4Addr::new(239, 255, 80, 76), 7_686);
 
 /// Whether and where the page server listens.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Snoop {
-    how: Snooping,
+struct SnoopConfig {
+    mode: Snooping,
     interface: Option<String>,
 }
 
-fn parse_snoop(text: &str) -> Result<Snoop, String> {
-    let (how, place) = match text.split_once('=') {
-        Some((how, place)) => (how, Some(place)),
+fn parse_snoop(text: &str) -> Result<SnoopConfig, String> {
+    let (mode, target) = match text.split_once('=') {
+        Some((mode, target)) => (mode, Some(target)),
         None => (text, None),
     };
-    let (how, interface) = match (how, place) {
+    let (mode, interface) = match (mode, target) {
         ("off", None) => (Snooping::Off, None),
-        ("multicast", place) => {
-            let group = place.map_or(Ok(GROUP), str::parse);
+        ("multicast", target) => {
+            let group = target.map_or(Ok(DEFAULT_MULTICAST_GROUP), str::parse);
             let group = group.ok().filter(|group| group.ip().is_multicast());
             let group = group.ok_or("give a group and a port like 239.1.2.3:7000")?;
             let (host, port) = (group.ip().octets(), group.port());
@@ -156,58 +157,58 @@ fn parse_snoop(text: &str) -> Result<Snoop, String> {
         }
         _ => return Err("give off, multicast[=GROUP:PORT] or capture[=INTERFACE]".to_owned()),
     };
-    Ok(Snoop { how, interface })
+    Ok(SnoopConfig { mode, interface })
 }
 
 /// How checkpoints are taken, if they are.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Checkpoints(Option<CheckpointStrategy>);
+pub(crate) struct CheckpointMode(Option<CheckpointStrategy>);
 
 /// The name for no checkpoints.
 const NONE: &str = "none";
 
-fn checkpoints() -> impl TypedValueParser<Value = Checkpoints> {
+fn checkpoint_mode_parser() -> impl TypedValueParser<Value = CheckpointMode> {
     let names = CheckpointStrategy::ALL.iter().map(|it| it.name());
-    PossibleValuesParser::new(names.chain([NONE])).map(|name| Checkpoints(name.parse().ok()))
+    PossibleValuesParser::new(names.chain([NONE])).map(|name| CheckpointMode(name.parse().ok()))
 }
 
 /// When a checkpoint is due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Every {
+pub(crate) enum CheckpointInterval {
     Time(Duration),
-    Changed(u64),
+    ChangedBytes(u64),
 }
 
 /// Checkpoints more often than this would leave no time for anything else.
-const EVERY_MIN: Duration = Duration::from_millis(10);
+const MIN_INTERVAL: Duration = Duration::from_millis(10);
 /// What the option says if it is not given.
-const EVERY_DEFAULT: Duration = Duration::from_secs(1);
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between checkpoints when they are due by size alone.
-const EVERY_SELDOM: Duration = Duration::from_secs(3600);
+const SIZE_MODE_INTERVAL: Duration = Duration::from_secs(3600);
 
-fn parse_every(text: &str) -> Result<Every, String> {
+fn parse_interval(text: &str) -> Result<CheckpointInterval, String> {
     if let Ok(bytes) = parse_bytes(text)
         && !text.chars().all(|c| c.is_ascii_digit())
     {
         return match bytes {
             0 => Err("give a size of at least one page".to_owned()),
-            _ => Ok(Every::Changed(bytes)),
+            _ => Ok(CheckpointInterval::ChangedBytes(bytes)),
         };
     }
-    let every = parse_duration(text)
+    let interval = parse_duration(text)
         .map_err(|_| "give a time like 500ms, 1s, 5min, or a size like 64MiB".to_owned())?;
-    if every < EVERY_MIN {
+    if interval < MIN_INTERVAL {
         return Err("give 10ms or more".to_owned());
     }
-    Ok(Every::Time(every))
+    Ok(CheckpointInterval::Time(interval))
 }
 
 /// Parses a failure or election timeout.
 pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
     let timeout = parse_duration(text)?;
     if !(Duration::from_millis(300)..=Duration::from_secs(3600)).contains(&timeout) {
-        let why = "expected 300ms to 60min; a busy machine can pause for almost 300ms";
-        return Err(why.to_owned());
+        let reason = "expected 300ms to 60min; a busy machine can pause for almost 300ms";
+        return Err(reason.to_owned());
     }
     Ok(timeout)
 }
@@ -215,7 +216,7 @@ pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
 impl ServerSettings {
     /// What is shown to others, and wanted to be shown.
     pub(crate) fn credentials(&self) -> anyhow::Result<Credentials> {
-        self.protection.read()
+        self.protection.load_credentials()
     }
 
     /// Sets what the user wants.
@@ -224,18 +225,18 @@ impl ServerSettings {
         options.durability = self.durability.durability();
         options.coherence = self.coherence;
         options.station_checkpoints = self.station_checkpoints;
-        options.snooping = self.snoop.how;
+        options.snooping = self.snoop.mode;
         options.snooped_interface.clone_from(&self.snoop.interface);
         options.snooped_bytes = usize::try_from(self.snoop_bytes)?;
         options.heap_bytes = self.heap_bytes;
-        options.history_bytes = usize::try_from(self.history_bytes)?;
-        options.token_max = self.token_max;
+        options.version_store_bytes = usize::try_from(self.history_bytes)?;
+        options.token_lease_max = self.token_max;
         options.backlog_bytes = usize::try_from(self.backlog_bytes)?;
         options.segment_bytes = self.segment_bytes;
         options.failure_timeout = self.failure_timeout;
         options.election_timeout = self.election_timeout;
         options.checkpoint = self.checkpoint_options();
-        options.checkpoints_kept = self.keep as usize;
+        options.keep_checkpoints = self.keep as usize;
         options.compression = self.compress;
         options.cache_bytes = self.cache_bytes.unwrap_or(u64::MAX);
         options.preload = self.preload;
@@ -245,9 +246,9 @@ impl ServerSettings {
     fn checkpoint_options(&self) -> Option<CheckpointOptions> {
         let mut options = CheckpointOptions::new(self.checkpoint.0?);
         match self.every {
-            Every::Time(every) => options.every = every,
-            Every::Changed(bytes) => {
-                (options.every, options.changed_bytes) = (EVERY_SELDOM, bytes);
+            CheckpointInterval::Time(interval) => options.interval = interval,
+            CheckpointInterval::ChangedBytes(bytes) => {
+                (options.interval, options.changed_bytes) = (SIZE_MODE_INTERVAL, bytes);
             }
         }
         Some(options)
@@ -259,25 +260,25 @@ impl ServerSettings {
     }
 
     /// Whether `--snoop` is on.
-    pub(crate) fn snoops(&self) -> bool {
-        self.snoop.how != Snooping::Off
+    pub(crate) fn is_snooping(&self) -> bool {
+        self.snoop.mode != Snooping::Off
     }
 
     /// Whether checkpoints shall be taken more often than by default.
-    pub(crate) fn is_hasty(&self) -> bool {
-        matches!(self.every, Every::Time(every) if every < EVERY_DEFAULT)
+    pub(crate) fn has_short_interval(&self) -> bool {
+        matches!(self.every, CheckpointInterval::Time(interval) if interval < DEFAULT_INTERVAL)
     }
 
     /// Whether so many page servers can promise this, and take checkpoints like this.
-    pub(crate) fn check_servers(&self, count: usize) -> Result<(), Usage> {
-        if count <= 1 && self.durability.needs_several() {
+    pub(crate) fn check_servers(&self, count: usize) -> Result<(), UsageError> {
+        if count <= 1 && self.durability.needs_replication() {
             let text = "--durability replicated: there is one page server; give --page-servers 3, or --peers";
-            return Err(Usage(text.to_owned()));
+            return Err(UsageError(text.to_owned()));
         }
         if self.coherence == Coherence::Invalidate {
             self.check_invalidate(count)?;
         }
-        let why = match self.checkpoint.0 {
+        let reason = match self.checkpoint.0 {
             None => "a server that comes back begins with a checkpoint of the others",
             Some(CheckpointStrategy::Blocking) => "nobody can wait for the disks of all",
             Some(_) => return Ok(()),
@@ -285,15 +286,15 @@ impl ServerSettings {
         let name = self.checkpoint.0.map_or(NONE, CheckpointStrategy::name);
         match count {
             0 | 1 => Ok(()),
-            _ => Err(Usage(format!(
-                "--checkpoint {name} is for one page server: {why}; give nonblocking, log or independent"
+            _ => Err(UsageError(format!(
+                "--checkpoint {name} is for one page server: {reason}; give nonblocking, log or independent"
             ))),
         }
     }
 
     /// Whether a heap can go back to its checkpoints when commits are lost with a station.
-    fn check_invalidate(&self, servers: usize) -> Result<(), Usage> {
-        let why = match (self.durability.durability(), self.checkpoint.0) {
+    fn check_invalidate(&self, servers: usize) -> Result<(), UsageError> {
+        let reason = match (self.durability.durability(), self.checkpoint.0) {
             _ if servers > 1 => {
                 "is for one page server: the others would have nothing but its checkpoints"
             }
@@ -308,18 +309,20 @@ impl ServerSettings {
                 "needs checkpoints of pages, for the log has no bytes; give --checkpoint nonblocking or blocking"
             }
         };
-        Err(Usage(format!("--coherence invalidate {why}")))
+        Err(UsageError(format!("--coherence invalidate {reason}")))
     }
 
     /// When teams take recovery lines, if they shall: as often as checkpoints are taken. How much a team has
     /// changed is known to its stations one by one, and to none of them in all.
-    pub(crate) fn line_options(&self) -> Result<Option<LineOptions>, Usage> {
+    pub(crate) fn team_checkpoint_policy(&self) -> Result<Option<CheckpointPolicy>, UsageError> {
         let Some(options) = self.checkpoint_options() else {
             return Ok(None);
         };
         match self.every {
-            Every::Time(every) => Ok(Some(LineOptions::every(every).strategy(options.strategy))),
-            Every::Changed(bytes) => Err(Usage(format!(
+            CheckpointInterval::Time(interval) => Ok(Some(
+                CheckpointPolicy::every(interval).strategy(options.strategy),
+            )),
+            CheckpointInterval::ChangedBytes(bytes) => Err(UsageError(format!(
                 "--every {bytes}B: a team takes its recovery lines by time; give one, like --every 1s, or \
                  --checkpoint none for no lines"
             ))),

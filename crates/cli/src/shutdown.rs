@@ -3,7 +3,7 @@
 use clap::Args;
 
 use crate::Exit;
-use crate::contact::Contact;
+use crate::connect_args::ConnectArgs;
 
 const EXAMPLES: &str = "\
 Example:
@@ -15,7 +15,7 @@ The heap stays in the page server's directory; the same page-server command cont
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
     #[command(flatten)]
-    contact: Contact,
+    contact: ConnectArgs,
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {

@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use plurix::Coherence;
-use plurix_estimate::{Cluster, Error, Lines, Model, Network, Speed, simulate, work};
+use plurix_estimate::{
+    CheckpointPolicy, Cluster, Error, Model, Network, Speed, simulate, total_work,
+};
 use serde::Serialize;
 
-use crate::estimate::{Recording, side_by_side};
-use crate::output::{line, reply};
-use crate::units::{one_of, parse_bytes, parse_duration, show_bytes, show_duration};
-use crate::{Exit, Usage, table};
+use crate::estimate::{TraceArgs, run_in_parallel};
+use crate::output::{print_line, print_result};
+use crate::units::{format_bytes, format_duration, one_of, parse_bytes, parse_duration};
+use crate::{Exit, UsageError, table};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -28,16 +30,16 @@ as long as it did when it was recorded, and messages as long as the network has 
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
     #[command(flatten)]
-    recording: Recording,
+    recording: TraceArgs,
     /// What workers see of each other's stores; each model if none is named.
     #[arg(long)]
-    model: Option<Memory>,
+    model: Option<ModelArg>,
     /// Transactions alone, with the bytes of commits there; both ways if none is named.
     #[arg(long, value_parser = one_of(Coherence::ALL, Coherence::name))]
     coherence: Option<Coherence>,
     /// Recovery lines of weak and sequential teams.
     #[arg(long, default_value = "none")]
-    checkpoint: Checkpoint,
+    checkpoint: CheckpointArg,
     /// A line so often.
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
     every: Duration,
@@ -53,14 +55,14 @@ pub(crate) struct Options {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Memory {
+enum ModelArg {
     Weak,
     Sequential,
     Transactional,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Checkpoint {
+enum CheckpointArg {
     /// There are none.
     None,
     /// Nobody waits for them.
@@ -71,14 +73,14 @@ enum Checkpoint {
 }
 
 #[derive(Debug, Serialize)]
-struct Found {
+struct Output {
     stations: usize,
     recorded_workers: usize,
     shared_bytes: u64,
     work_s: f64,
     speeds: Vec<Speed>,
     /// Models on which the program cannot be played, and why.
-    left_out: Vec<(Model, String)>,
+    skipped: Vec<(Model, String)>,
 }
 
 /// On a slower network, virtual time would soon be more than 64 bits count.
@@ -96,25 +98,25 @@ fn parse_bandwidth(text: &str) -> Result<u64, String> {
 
 impl Options {
     fn models(&self) -> Vec<Model> {
-        let is_wanted = |model: &Model| {
+        let is_selected = |model: &Model| {
             let (memory, coherence) = match model {
-                Model::Weak => (Memory::Weak, None),
-                Model::Sequential => (Memory::Sequential, None),
-                Model::Transactional => (Memory::Transactional, Some(Coherence::Update)),
-                Model::Invalidate => (Memory::Transactional, Some(Coherence::Invalidate)),
+                Model::Weak => (ModelArg::Weak, None),
+                Model::Sequential => (ModelArg::Sequential, None),
+                Model::Transactional => (ModelArg::Transactional, Some(Coherence::Update)),
+                Model::Invalidate => (ModelArg::Transactional, Some(Coherence::Invalidate)),
             };
-            let has_lines = self.checkpoint != Checkpoint::None;
+            let has_checkpoints = self.checkpoint != CheckpointArg::None;
             self.model.is_none_or(|it| it == memory)
                 && self.coherence.is_none_or(|it| Some(it) == coherence)
-                && !(has_lines && memory == Memory::Transactional)
+                && !(has_checkpoints && memory == ModelArg::Transactional)
         };
-        Model::ALL.into_iter().filter(is_wanted).collect()
+        Model::ALL.into_iter().filter(is_selected).collect()
     }
 
     fn cluster(&self) -> Cluster {
-        let lines = Lines {
-            every: self.every.as_secs_f64(),
-            is_blocking: self.checkpoint == Checkpoint::Blocking,
+        let checkpoints = CheckpointPolicy {
+            interval: self.every.as_secs_f64(),
+            is_blocking: self.checkpoint == CheckpointArg::Blocking,
         };
         Cluster {
             network: Network {
@@ -122,7 +124,7 @@ impl Options {
                 bandwidth: self.bandwidth as f64,
                 ..Network::default()
             },
-            lines: (self.checkpoint != Checkpoint::None).then_some(lines),
+            checkpoints: (self.checkpoint != CheckpointArg::None).then_some(checkpoints),
         }
     }
 }
@@ -130,65 +132,67 @@ impl Options {
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let (models, cluster) = (options.models(), options.cluster());
     if models.is_empty() {
-        let why = match options.model {
-            Some(Memory::Weak | Memory::Sequential) => "--coherence is for --model transactional",
+        let reason = match options.model {
+            Some(ModelArg::Weak | ModelArg::Sequential) => {
+                "--coherence is for --model transactional"
+            }
             _ => {
                 "checkpoints of a page server are not simulated; leave --checkpoint out, or choose another --model"
             }
         };
-        return Err(Usage(why.to_owned()).into());
+        return Err(UsageError(reason.to_owned()).into());
     }
-    let (trace, recorded_workers) = options.recording.read()?;
+    let (trace, recorded_workers) = options.recording.load()?;
     let workers = &trace.workers;
-    let play = |model, told: &dyn Fn()| simulate(workers, model, cluster, told);
-    let played = side_by_side("simulating", (&models, trace.phases()), play);
-    let mut found = Found {
+    let run_model = |model, on_phase: &dyn Fn()| simulate(workers, model, cluster, on_phase);
+    let outcomes = run_in_parallel("simulating", (&models, trace.phases()), run_model);
+    let mut result = Output {
         stations: workers.len(),
         recorded_workers,
         shared_bytes: trace.bytes,
-        work_s: work(workers),
+        work_s: total_work(workers),
         speeds: Vec::new(),
-        left_out: Vec::new(),
+        skipped: Vec::new(),
     };
-    for (model, played) in models.iter().zip(played) {
-        match played {
-            Ok(speed) => found.speeds.push(speed),
-            Err(why @ (Error::NotTransactional(_) | Error::TooLarge { .. }))
-                if !found.speeds.is_empty() =>
+    for (model, outcome) in models.iter().zip(outcomes) {
+        match outcome {
+            Ok(speed) => result.speeds.push(speed),
+            Err(reason @ (Error::NotTransactional(_) | Error::TooLarge { .. }))
+                if !result.speeds.is_empty() =>
             {
-                found.left_out.push((*model, why.to_string()));
+                result.skipped.push((*model, reason.to_string()));
             }
-            Err(why) => return Err(why.into()),
+            Err(reason) => return Err(reason.into()),
         }
     }
-    reply(options.json, &found, show)
+    print_result(options.json, &result, print_text)
 }
 
-fn show(found: &Found) {
-    line(format_args!(
+fn print_text(result: &Output) {
+    print_line(format_args!(
         "{} simulated stations that share {}; one alone would work for {}",
-        found.stations,
-        show_bytes(found.shared_bytes),
-        show_duration(Duration::from_secs_f64(found.work_s))
+        result.stations,
+        format_bytes(result.shared_bytes),
+        format_duration(Duration::from_secs_f64(result.work_s))
     ));
-    let rows = found.speeds.iter().map(|it| {
+    let rows = result.speeds.iter().map(|it| {
         vec![
             it.model.name().to_owned(),
-            show_duration(Duration::from_secs_f64(it.seconds)),
+            format_duration(Duration::from_secs_f64(it.seconds)),
             format!("{:.2}", it.speed_up),
             it.pages.to_string(),
             it.messages.to_string(),
-            show_bytes(it.bytes),
-            it.lines.to_string(),
-            it.again.to_string(),
+            format_bytes(it.bytes),
+            it.checkpoints.to_string(),
+            it.retries.to_string(),
         ]
     });
     table::print(
         "memory|time|speed-up|pages moved|messages|sent|lines|run again",
         rows,
     );
-    for (model, why) in &found.left_out {
-        line(format_args!("{}: {why}", model.name()));
+    for (model, reason) in &result.skipped {
+        print_line(format_args!("{}: {reason}", model.name()));
     }
-    Recording::warn(found.recorded_workers, found.stations);
+    TraceArgs::warn_if_scaled(result.recorded_workers, result.stations);
 }

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use clap::Args;
 use plurix::{ErrorKind, Interrupt, Station};
-use plurix_programs::{Host, HostOptions};
+use plurix_programs::{Launcher, LauncherOptions};
 use rustix::process::Signal;
 
-use crate::contact::Contact;
+use crate::connect_args::ConnectArgs;
 use crate::join::{is_lost_session, is_shutdown, join};
 use crate::member_events::{MemberEvent, Reporter};
 use crate::ready::{Ready, StationReady};
-use crate::supervised::Supervised;
+use crate::supervised::SupervisorArgs;
 use crate::timeline::{Lane, TimelineFile};
 use crate::units::{parse_bytes, parse_duration};
 use crate::{Exit, signals};
@@ -33,7 +33,7 @@ does no harm: others do its work again.";
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
     #[command(flatten)]
-    contact: Contact,
+    contact: ConnectArgs,
     /// Take this number over, that of a predecessor [default: the smallest free one].
     #[arg(long, value_name = "N")]
     station: Option<u32>,
@@ -55,20 +55,20 @@ pub(crate) struct Options {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    supervised: Supervised,
+    supervised: SupervisorArgs,
 }
 
 /// What SIGINT and SIGTERM do to the station.
 #[derive(Debug, Default)]
-struct Ending {
-    asked: AtomicBool,
+struct StopSignal {
+    requested: AtomicBool,
     /// Of the present life.
     interrupt: Mutex<Option<Interrupt>>,
 }
 
-impl Ending {
-    fn ask(&self) {
-        self.asked.store(true, Ordering::Release);
+impl StopSignal {
+    fn request(&self) {
+        self.requested.store(true, Ordering::Release);
         match &*self
             .interrupt
             .lock()
@@ -80,11 +80,11 @@ impl Ending {
         }
     }
 
-    fn is_asked(&self) -> bool {
-        self.asked.load(Ordering::Acquire)
+    fn is_requested(&self) -> bool {
+        self.requested.load(Ordering::Acquire)
     }
 
-    fn set(&self, station: &Station) {
+    fn attach(&self, station: &Station) {
         let mut interrupt = self
             .interrupt
             .lock()
@@ -94,42 +94,42 @@ impl Ending {
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
-    options.supervised.end_with_supervisor(Signal::KILL)?;
-    let mut wished = plurix::Options::default();
-    wished.station = options.station;
-    wished.patience = options.patience;
-    wished.cache_bytes = options.cache_bytes.unwrap_or(u64::MAX);
+    options.supervised.exit_with_supervisor(Signal::KILL)?;
+    let mut config = plurix::Options::default();
+    config.station = options.station;
+    config.connect_timeout = options.patience;
+    config.cache_bytes = options.cache_bytes.unwrap_or(u64::MAX);
     // Ending would make no room; the page server says what is the matter.
-    wished.log_full_patience = Duration::MAX;
-    wished.credentials = options.contact.credentials()?;
-    let ending = Arc::new(Ending::default());
-    let handler = Arc::clone(&ending);
-    signals::on_stop(move || handler.ask())?;
+    config.log_full_timeout = Duration::MAX;
+    config.credentials = options.contact.credentials()?;
+    let stop = Arc::new(StopSignal::default());
+    let handler = Arc::clone(&stop);
+    signals::on_stop(move || handler.request())?;
     let lane = Lane::Station(options.station.unwrap_or_default());
     let reporter = options
         .supervised
         .reporter(lane, options.timeline.as_ref())?;
-    let lived = live_on(options, &wished, &ending, &reporter);
-    let written = reporter.end();
-    lived?;
+    let served = run_until_stopped(options, &config, &stop, &reporter);
+    let written = reporter.finish();
+    served?;
     written?;
     Ok(Exit::Done)
 }
 
 /// One membership after the other, until the end is asked for.
-fn live_on(
+fn run_until_stopped(
     options: &Options,
-    wished: &plurix::Options,
-    ending: &Ending,
+    config: &plurix::Options,
+    stop: &StopSignal,
     reporter: &Reporter,
 ) -> plurix::Result<()> {
-    while !ending.is_asked() {
-        match live(options, wished, ending, reporter) {
-            Err(error) if ending.is_asked() && matches!(error.kind(), ErrorKind::Interrupted) => {
+    while !stop.is_requested() {
+        match run_session(options, config, stop, reporter) {
+            Err(error) if stop.is_requested() && matches!(error.kind(), ErrorKind::Interrupted) => {
                 break;
             }
             Err(error) if is_shutdown(&error) => break,
-            Err(error) if is_lost_session(&error) => reporter.lost(error),
+            Err(error) if is_lost_session(&error) => reporter.session_lost(error),
             result => return result,
         }
     }
@@ -137,35 +137,35 @@ fn live_on(
 }
 
 /// One membership, from the join to its end.
-fn live(
+fn run_session(
     options: &Options,
-    wished: &plurix::Options,
-    ending: &Ending,
+    config: &plurix::Options,
+    stop: &StopSignal,
     reporter: &Reporter,
 ) -> plurix::Result<()> {
-    let waits = |error: &plurix::Error| {
-        reporter.say(MemberEvent::notice(format_args!("waiting: {error}")));
+    let on_wait = |error: &plurix::Error| {
+        reporter.report(MemberEvent::notice(format_args!("waiting: {error}")));
     };
-    let mut station = join(&options.contact.address, wished, waits)?;
-    ending.set(&station);
+    let mut station = join(&options.contact.address, config, on_wait)?;
+    stop.attach(&station);
     plurix_apps::register_all(&mut station);
-    reporter.ready(&Ready::Station(StationReady::of(&station)), options.json);
-    let mut host = (!options.no_programs).then(|| {
-        Host::new(HostOptions {
+    reporter.ready(&Ready::Station(StationReady::new(&station)), options.json);
+    let mut launcher = (!options.no_programs).then(|| {
+        Launcher::new(LauncherOptions {
             address: options.contact.address.clone(),
-            protection: options.contact.protection.environment(),
-            credentials: wished.credentials.clone(),
+            security_env: options.contact.protection.environment(),
+            credentials: config.credentials.clone(),
         })
     });
-    let Some(host) = &mut host else {
-        return station.serve(|_| Ok(ending.is_asked()));
+    let Some(launcher) = &mut launcher else {
+        return station.serve(|_| Ok(stop.is_requested()));
     };
-    while !ending.is_asked() {
-        if let Some(warning) = host.look(&mut station)? {
-            reporter.say(MemberEvent::notice(warning));
+    while !stop.is_requested() {
+        if let Some(warning) = launcher.poll(&mut station)? {
+            reporter.report(MemberEvent::notice(warning));
         }
-        if !station.run_activity()? {
-            station.wait_for_news(host.period())?;
+        if !station.run_next_task()? {
+            station.wait_for_update(launcher.poll_interval())?;
         }
     }
     Ok(())

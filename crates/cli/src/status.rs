@@ -6,9 +6,9 @@ use clap::Args;
 use plurix::Status;
 use serde::Serialize;
 
-use crate::checkpoint::{age_ms, brief};
-use crate::contact::Contact;
-use crate::units::{show_bytes, show_duration};
+use crate::checkpoint::{age_ms, describe_checkpoint};
+use crate::connect_args::ConnectArgs;
+use crate::units::{format_bytes, format_duration};
 use crate::{Exit, members, output, table};
 
 const EXAMPLES: &str = "\
@@ -22,7 +22,7 @@ const PAGE_BYTES: u64 = 4096;
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
     #[command(flatten)]
-    contact: Contact,
+    contact: ConnectArgs,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -35,7 +35,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         checkpoint_age_ms: status.checkpoint.as_ref().map(age_ms),
         status,
     };
-    output::reply(options.json, &output, |output| show(&output.status))
+    output::print_result(options.json, &output, |output| print_text(&output.status))
 }
 
 /// The status in JSON.
@@ -46,41 +46,41 @@ struct Output {
     checkpoint_age_ms: Option<u64>,
 }
 
-fn show(status: &Status) {
-    let uptime = show_duration(Duration::from_millis(status.uptime_ms));
-    output::line(format_args!("cluster   {}", status.cluster));
-    output::line(format_args!(
+fn print_text(status: &Status) {
+    let uptime = format_duration(Duration::from_millis(status.uptime_ms));
+    output::print_line(format_args!("cluster   {}", status.cluster));
+    output::print_line(format_args!(
         "leader    term {}, generation {}, up {uptime}, durability {}",
         status.term, status.generation, status.durability
     ));
-    output::line(format_args!(
+    output::print_line(format_args!(
         "commits   newest {}, durable through {}; in this term {}, and refused {} for conflicts, {} for \
          a full log",
         status.commit, status.durable, status.commits, status.conflicts, status.log_full
     ));
-    output::line(format_args!(
+    output::print_line(format_args!(
         "heap      {}, {} of it written, {} in memory; {} pages served; log {}",
-        show_bytes(status.heap_bytes),
-        show_bytes(status.pages * PAGE_BYTES),
-        show_bytes(status.cached_pages * PAGE_BYTES),
+        format_bytes(status.heap_bytes),
+        format_bytes(status.pages * PAGE_BYTES),
+        format_bytes(status.cached_pages * PAGE_BYTES),
         status.fetches,
-        show_bytes(status.log_bytes)
+        format_bytes(status.log_bytes)
     ));
-    output::line(format_args!(
+    output::print_line(format_args!(
         "restart   from {}",
         match &status.checkpoint {
-            Some(newest) => format!("{}, and the log behind it", brief(newest)),
+            Some(newest) => format!("{}, and the log behind it", describe_checkpoint(newest)),
             None => "the log alone; there is no checkpoint yet".to_owned(),
         }
     ));
     if status.generation > 0 {
-        output::line(format_args!(
+        output::print_line(format_args!(
             "went back to commit {}; {} commits are known to be lost",
-            status.cut, status.lost
+            status.rollback_point, status.lost_commits
         ));
     }
     if !status.servers.is_empty() {
-        members::show(status);
+        members::print_servers(status);
     }
     let rows = status.stations.iter().map(|station| {
         let state = match (station.connected, station.observer) {
@@ -95,13 +95,13 @@ fn show(status: &Status) {
             station.commits.to_string(),
             station.conflicts.to_string(),
             station.pages.to_string(),
-            show_bytes(station.backlog_bytes),
+            format_bytes(station.backlog_bytes),
         ]
     });
-    let head = "station|incarnation|state|commits|conflicts|pages|backlog";
-    table::print(head, rows);
-    let numbers = status.stations.iter().filter_map(|it| it.numbers.as_ref());
-    for team in numbers.map(|numbers| &numbers.team) {
+    let header = "station|incarnation|state|commits|conflicts|pages|backlog";
+    table::print(header, rows);
+    let stats = status.stations.iter().filter_map(|it| it.stats.as_ref());
+    for team in stats.map(|stats| &stats.team) {
         let Some(warning) = &team.warning else {
             continue;
         };
@@ -109,9 +109,9 @@ fn show(status: &Status) {
             0 => String::new(),
             ms => format!(
                 " (no checkpoint for {})",
-                show_duration(Duration::from_millis(ms))
+                format_duration(Duration::from_millis(ms))
             ),
         };
-        output::line(format_args!("warning   {warning}{age}"));
+        output::print_line(format_args!("warning   {warning}{age}"));
     }
 }

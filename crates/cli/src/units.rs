@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 
-const BINARY: [(&str, u32); 5] = [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40), ("B", 0)];
+const BINARY_UNITS: [(&str, u32); 5] =
+    [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40), ("B", 0)];
 
 /// For ever, as far as this program is concerned: it can still be added to any time.
 const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
@@ -26,12 +27,12 @@ where
 
 /// Reads `1TiB`, `64MiB`, or a plain number of bytes.
 pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
-    let wrong = || format!("'{text}' is no size; write it like 64MiB, 1TiB or 4096");
-    let (number, shift) = BINARY
+    let invalid = || format!("'{text}' is no size; write it like 64MiB, 1TiB or 4096");
+    let (number, shift) = BINARY_UNITS
         .iter()
         .find_map(|(unit, shift)| Some((text.strip_suffix(unit)?, *shift)))
         .unwrap_or((text, 0));
-    let number: u64 = number.trim_end().parse().map_err(|_| wrong())?;
+    let number: u64 = number.trim_end().parse().map_err(|_| invalid())?;
     number
         .checked_mul(1 << shift)
         .ok_or_else(|| format!("{text} is more than 64 bits can count"))
@@ -39,20 +40,20 @@ pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
 
 /// Reads `300ms`, `1.5s` or `2min`.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("'{text}' is no time; write it like 300ms, 1.5s or 2min");
+    let invalid = || format!("'{text}' is no time; write it like 300ms, 1.5s or 2min");
     let units = [("ms", 1e-3), ("us", 1e-6), ("min", 60.0), ("s", 1.0)];
     let (number, seconds) = units
         .iter()
         .find_map(|(unit, seconds)| Some((text.strip_suffix(unit)?, *seconds)))
-        .ok_or_else(wrong)?;
-    let number: f64 = number.trim_end().parse().map_err(|_| wrong())?;
-    let time = Duration::try_from_secs_f64(number * seconds).map_err(|_| wrong())?;
+        .ok_or_else(invalid)?;
+    let number: f64 = number.trim_end().parse().map_err(|_| invalid())?;
+    let time = Duration::try_from_secs_f64(number * seconds).map_err(|_| invalid())?;
     Ok(time.min(DURATION_MAX))
 }
 
 /// `64 MiB`, `1.5 GiB`, `100 B`.
-pub(crate) fn show_bytes(bytes: u64) -> String {
-    let unit = BINARY[..4]
+pub(crate) fn format_bytes(bytes: u64) -> String {
+    let unit = BINARY_UNITS[..4]
         .iter()
         .rev()
         .find(|(_, shift)| bytes >> shift > 0);
@@ -66,7 +67,7 @@ pub(crate) fn show_bytes(bytes: u64) -> String {
 }
 
 /// `7.3 ms`, `1.00 s`.
-pub(crate) fn show_duration(time: Duration) -> String {
+pub(crate) fn format_duration(time: Duration) -> String {
     if time < Duration::from_secs(1) {
         format!("{:.1} ms", time.as_secs_f64() * 1e3)
     } else {
@@ -75,7 +76,7 @@ pub(crate) fn show_duration(time: Duration) -> String {
 }
 
 /// `950`, `12.3 k`, `1.2 M`.
-pub(crate) fn show_count(count: f64) -> String {
+pub(crate) fn format_count(count: f64) -> String {
     match count {
         ..1e3 => format!("{count:.0}"),
         ..1e6 => format!("{:.1} k", count / 1e3),
@@ -88,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_read_and_shown() {
+    fn sizes_are_parsed_and_formatted() {
         for (text, bytes) in [
             ("1TiB", 1 << 40),
             ("64MiB", 64 << 20),
@@ -100,12 +101,12 @@ mod tests {
         for text in ["", "MiB", "1.5GiB", "-1", "1TB", "99999999TiB"] {
             assert!(parse_bytes(text).is_err(), "{text}");
         }
-        assert_eq!(show_bytes(3 << 29), "1.5 GiB");
-        assert_eq!(parse_bytes(&show_bytes(64 << 20)), Ok(64 << 20));
+        assert_eq!(format_bytes(3 << 29), "1.5 GiB");
+        assert_eq!(parse_bytes(&format_bytes(64 << 20)), Ok(64 << 20));
     }
 
     #[test]
-    fn times_are_read_and_shown() {
+    fn durations_are_parsed_and_formatted() {
         for (text, ms) in [("300ms", 300), ("1.5s", 1500), ("2min", 120_000), ("0s", 0)] {
             assert_eq!(
                 parse_duration(text),
@@ -118,6 +119,6 @@ mod tests {
         }
         let longest = parse_duration("9999999999999999999s").unwrap();
         assert!(std::time::Instant::now().checked_add(2 * longest).is_some());
-        assert_eq!(show_duration(Duration::from_micros(7300)), "7.3 ms");
+        assert_eq!(format_duration(Duration::from_micros(7300)), "7.3 ms");
     }
 }

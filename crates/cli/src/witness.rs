@@ -9,9 +9,9 @@ use plurix::{Durability, ServerOptions, Witness};
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::contact::Protection;
+use crate::connect_args::SecurityArgs;
 use crate::server_settings::parse_timeout;
-use crate::supervised::Supervised;
+use crate::supervised::SupervisorArgs;
 use crate::{Exit, output, signals};
 
 const EXAMPLES: &str = "\
@@ -42,31 +42,31 @@ pub(crate) struct Options {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    protection: Protection,
+    protection: SecurityArgs,
     #[command(flatten)]
-    supervised: Supervised,
+    supervised: SupervisorArgs,
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
-    options.supervised.end_with_supervisor(Signal::TERM)?;
-    let mut wished = ServerOptions::new(&options.dir, options.listen.clone());
-    wished.servers = options.peers.clone().into_all();
-    if !wished.servers.contains(&options.listen) {
-        wished.servers.push(options.listen.clone());
+    options.supervised.exit_with_supervisor(Signal::TERM)?;
+    let mut config = ServerOptions::new(&options.dir, options.listen.clone());
+    config.servers = options.peers.clone().into_vec();
+    if !config.servers.contains(&options.listen) {
+        config.servers.push(options.listen.clone());
     }
-    wished.credentials = options.protection.read()?;
-    wished.election_timeout = options.election_timeout;
+    config.credentials = options.protection.load_credentials()?;
+    config.election_timeout = options.election_timeout;
     if options.durable {
-        wished.durability = Durability::Durable;
+        config.durability = Durability::Durable;
     }
-    let witness = Witness::open(&wished)?;
+    let witness = Witness::open(&config)?;
     let stop = witness.stop_handle();
     signals::on_stop(move || stop.stop())?;
     let addresses = witness.addresses();
     let addresses: Vec<_> = addresses.iter().map(ToString::to_string).collect();
     match options.json {
-        true => output::line(json!({"ready": "witness", "addresses": addresses})),
-        false => output::line(format_args!("witness ready on {}", addresses.join(" and "))),
+        true => output::print_line(json!({"ready": "witness", "addresses": addresses})),
+        false => output::print_line(format_args!("witness ready on {}", addresses.join(" and "))),
     }
     witness.run()?;
     Ok(Exit::Done)

@@ -9,25 +9,25 @@ fn kills(summary: &Value) -> &Vec<Value> {
 }
 
 /// What must hold of every kill, whatever the machine was doing.
-fn assert_makes_sense(kill: &Value, stations: u64) {
+fn assert_valid_kill(kill: &Value, stations: u64) {
     let station = |name: &str| {
         let number = name.strip_prefix("station ")?.parse().ok()?;
         (1..=stations).contains(&number).then_some(number)
     };
-    let who = kill["who"].as_str().unwrap();
-    let is_server = who == "page server";
-    assert!(is_server || station(who).is_some(), "{kill}");
+    let victim = kill["who"].as_str().unwrap();
+    let is_server = victim == "page server";
+    assert!(is_server || station(victim).is_some(), "{kill}");
     assert!(kill["pid"].as_u64().unwrap() > 1 && kill["at_s"].as_f64().unwrap() >= 0.0);
-    let doing = kill["doing"].as_str().unwrap();
+    let state = kill["doing"].as_str().unwrap();
     let active = if is_server { "leading" } else { "working" };
     assert!(
-        ["starting", "recovering", active].contains(&doing),
+        ["starting", "recovering", active].contains(&state),
         "{kill}"
     );
-    let Some(back) = kill["back_after_ms"].as_f64() else {
+    let Some(recovery_ms) = kill["back_after_ms"].as_f64() else {
         return; // The run was over before.
     };
-    assert!(back > 0.0);
+    assert!(recovery_ms > 0.0);
     let [before, after] = ["term_before", "term_after"].map(|name| kill[name].as_u64().unwrap());
     if is_server {
         assert!(
@@ -42,7 +42,7 @@ fn assert_makes_sense(kill: &Value, stations: u64) {
 }
 
 #[test]
-fn bank_keeps_its_sum_in_chaos() {
+fn bank_preserves_total_under_chaos() {
     let mut kinds = std::collections::BTreeSet::new();
     let mut servers = 0;
     for seed in [3, 4] {
@@ -61,7 +61,7 @@ fn bank_keeps_its_sum_in_chaos() {
         // A strike may find its victim dying already.
         assert!(kills(&summary).len() >= 10, "{chaos}");
         for kill in kills(&summary) {
-            assert_makes_sense(kill, 2);
+            assert_valid_kill(kill, 2);
             kinds.insert(kill["kind"].to_string());
             servers += u32::from(kill["who"] == "page server");
         }
@@ -73,7 +73,7 @@ fn bank_keeps_its_sum_in_chaos() {
 }
 
 #[test]
-fn a_stopped_process_is_resumed_or_replaced() {
+fn stopped_process_is_resumed_or_replaced() {
     // The first strike of each seed: its kind, and whether it hits the page server.
     let cases = [
         (68, "hang", false),
@@ -101,7 +101,7 @@ fn a_stopped_process_is_resumed_or_replaced() {
 }
 
 #[test]
-fn planned_kills_and_chaos_go_together() {
+fn planned_kills_combine_with_chaos() {
     let summary = json(
         "run bank --stations 2 --chaos 400ms --chaos-every 200ms --kill 1@0s --kill server@1ms \
          --json --timeout 60s",
@@ -113,14 +113,14 @@ fn planned_kills_and_chaos_go_together() {
 }
 
 #[test]
-fn chaos_ends_with_a_program_that_has_a_fixed_amount_of_work() {
+fn chaos_ends_early_when_job_finishes() {
     let summary = json("run bank --transfers 10 --chaos 59min --json --timeout 60s");
     assert_eq!(summary["verified"], true, "{summary}");
     assert_eq!(summary["chaos"]["ended_early"], true);
 }
 
 #[test]
-fn wrong_usage_of_chaos_is_named() {
+fn invalid_chaos_options_are_rejected() {
     for (options, parts) in [
         ("--chaos 0s", ["--chaos 0.0 ms", "too short"]),
         ("--chaos 500ms", ["too short", "--chaos-every"]),

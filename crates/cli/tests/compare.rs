@@ -19,7 +19,7 @@ estimate = [8]
 "#;
 
 #[test]
-fn a_comparison_that_was_interrupted_goes_on_and_ends_in_a_report() {
+fn interrupted_comparison_resumes_and_writes_report() {
     let dir = tempfile::tempdir().unwrap();
     let (plan, out) = (dir.path().join("plan.toml"), dir.path().join("report"));
     fs::write(&plan, PLAN).unwrap();
@@ -27,13 +27,13 @@ fn a_comparison_that_was_interrupted_goes_on_and_ends_in_a_report() {
     let runs = || fs::read_to_string(out.join("runs.jsonl")).map_or(0, |text| text.lines().count());
     let first = Member::start(&line);
     wait_until("two runs", || runs() >= 2);
-    assert_eq!(first.end_by(Signal::TERM).0, Some(130));
+    assert_eq!(first.stop_with(Signal::TERM).0, Some(130));
     let before = runs();
     assert!((2..16).contains(&before), "{before} runs before the end");
 
-    let told = json(&format!("{line} --json"));
+    let result = json(&format!("{line} --json"));
     assert_eq!(
-        (told["runs"].as_u64(), &told["is_whole"]),
+        (result["runs"].as_u64(), &result["is_whole"]),
         (Some(16), &true.into())
     );
     let page = fs::read_to_string(out.join("report.html")).unwrap();

@@ -9,16 +9,16 @@ use serde_json::Value;
 
 use crate::common::PLURIX;
 
-fn deploy() -> PathBuf {
+fn deploy_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy")
 }
 
-fn text(name: &str) -> String {
-    fs::read_to_string(deploy().join(name)).unwrap()
+fn read(name: &str) -> String {
+    fs::read_to_string(deploy_dir().join(name)).unwrap()
 }
 
 #[track_caller]
-fn succeeds(command: &mut Command) -> String {
+fn assert_succeeds(command: &mut Command) -> String {
     let output = command.output().unwrap();
     let errors = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.success(), "{command:?}: {errors}");
@@ -27,36 +27,36 @@ fn succeeds(command: &mut Command) -> String {
 
 /// Asks for help behind the arguments: the command reads them in order, so it meets a wrong one first.
 #[track_caller]
-fn takes<'a>(arguments: impl IntoIterator<Item = &'a str>) {
+fn assert_valid_arguments<'a>(arguments: impl IntoIterator<Item = &'a str>) {
     let arguments: Vec<_> = arguments.into_iter().collect();
     assert!(arguments.len() > 2, "{arguments:?}");
-    succeeds(Command::new(PLURIX).args(arguments).arg("--help"));
+    assert_succeeds(Command::new(PLURIX).args(arguments).arg("--help"));
 }
 
 #[test]
-fn systemd_takes_the_units() {
+fn systemd_units_are_valid() {
     let dir = tempfile::tempdir().unwrap();
     for name in ["plurix-page-server.service", "plurix-station.service"] {
-        let unit = text(&format!("systemd/{name}"));
+        let unit = read(&format!("systemd/{name}"));
         let line = unit
             .lines()
             .find_map(|line| line.strip_prefix("ExecStart="));
-        takes(line.unwrap().split(' ').skip(1));
+        assert_valid_arguments(line.unwrap().split(' ').skip(1));
         if require_program("systemd-analyze", &["--version"]) {
             let path = dir.path().join(name);
             fs::write(&path, unit.replace("/usr/local/bin/plurix", PLURIX)).unwrap();
-            let said = succeeds(Command::new("systemd-analyze").arg("verify").arg(&path));
+            let printed = assert_succeeds(Command::new("systemd-analyze").arg("verify").arg(&path));
             // It may warn of other units of this machine.
-            assert!(!said.contains(name), "{said}");
+            assert!(!printed.contains(name), "{printed}");
         }
     }
 }
 
 #[test]
-fn the_manifests_are_yaml_with_commands_that_exist() {
-    let path = deploy().join("kubernetes");
+fn kubernetes_manifests_are_valid() {
+    let path = deploy_dir().join("kubernetes");
     if require_program("kubectl", &["--help"]) {
-        succeeds(Command::new("kubectl").arg("kustomize").arg(&path));
+        assert_succeeds(Command::new("kubectl").arg("kustomize").arg(&path));
     }
     if !require_program("python3", &["-cimport yaml"]) {
         return;
@@ -65,7 +65,7 @@ fn the_manifests_are_yaml_with_commands_that_exist() {
     let mut command = Command::new("python3");
     command.args(["-c", to_json]);
     command.stdin(fs::File::open(path.join("plurix.yaml")).unwrap());
-    let objects: Value = serde_json::from_str(&succeeds(&mut command)).unwrap();
+    let objects: Value = serde_json::from_str(&assert_succeeds(&mut command)).unwrap();
     let kinds = objects
         .as_array()
         .unwrap()
@@ -98,13 +98,13 @@ fn the_manifests_are_yaml_with_commands_that_exist() {
             );
         }
         let arguments = pod["spec"]["containers"][0]["args"].as_array().unwrap();
-        takes(arguments.iter().map(|argument| argument.as_str().unwrap()));
+        assert_valid_arguments(arguments.iter().map(|argument| argument.as_str().unwrap()));
     }
 }
 
 #[test]
-fn the_container_file_ends_in_the_command() {
-    let file = text("container/Containerfile");
+fn containerfile_has_current_toolchain_and_entrypoint() {
+    let file = read("container/Containerfile");
     let toolchain = format!("rust:{}", rust_version());
     assert!(file.contains(&toolchain), "the image is not of {toolchain}");
     assert_eq!(file.lines().last(), Some("ENTRYPOINT [\"plurix\"]"));
@@ -112,7 +112,7 @@ fn the_container_file_ends_in_the_command() {
 
 /// The oldest Rust that the workspace is built with.
 fn rust_version() -> String {
-    let manifest = fs::read_to_string(deploy().join("../Cargo.toml")).unwrap();
+    let manifest = fs::read_to_string(deploy_dir().join("../Cargo.toml")).unwrap();
     let line = manifest
         .lines()
         .find_map(|line| line.strip_prefix("rust-version = "));

@@ -80,9 +80,9 @@ fn script(blocks: &[Block], port: u16) -> String {
 }
 
 /// Whether `line` is `shown`, in which each `…` stands for anything.
-fn is_shown(line: &str, shown: &str) -> bool {
+fn matches_pattern(line: &str, pattern: &str) -> bool {
     let mut rest = line;
-    let mut parts = shown.split('…').map(str::trim);
+    let mut parts = pattern.split('…').map(str::trim);
     let Some(after) = rest.strip_prefix(parts.next().unwrap_or_default()) else {
         return false;
     };
@@ -93,7 +93,7 @@ fn is_shown(line: &str, shown: &str) -> bool {
         };
         rest = &rest[at + part.len()..];
     }
-    rest.trim().is_empty() || shown.ends_with('…')
+    rest.trim().is_empty() || pattern.ends_with('…')
 }
 
 /// Checks that the output shown behind a shell block is what that one has said, some lines perhaps left out.
@@ -104,12 +104,12 @@ fn check_output(blocks: &[Block], out: &Path) {
         if command.kind != "sh" || shown.kind != "text out" {
             continue;
         }
-        let said = fs::read_to_string(out.join(index.to_string())).unwrap();
-        let mut lines = said.lines();
+        let printed = fs::read_to_string(out.join(index.to_string())).unwrap();
+        let mut lines = printed.lines();
         for expected in shown.text.lines() {
             assert!(
-                lines.any(|line| is_shown(line.trim(), expected)),
-                "{expected:?} is not in this order in the output of\n{}\n{said}",
+                lines.any(|line| matches_pattern(line.trim(), expected)),
+                "{expected:?} is not in this order in the output of\n{}\n{printed}",
                 command.text
             );
         }
@@ -124,18 +124,18 @@ fn free_port() -> u16 {
 
 /// Runs a chapter, in a directory beside which lie the sources of Plurix.
 #[track_caller]
-fn run(name: &str) {
+fn run_chapter(name: &str) {
     let dir = tempfile::tempdir().unwrap();
-    let (out, place) = (dir.path().join("out"), dir.path().join("place"));
+    let (out, work_dir) = (dir.path().join("out"), dir.path().join("place"));
     fs::create_dir(&out).unwrap();
-    fs::create_dir(&place).unwrap();
-    std::os::unix::fs::symlink(root(), place.join("plurix")).unwrap();
+    fs::create_dir(&work_dir).unwrap();
+    std::os::unix::fs::symlink(root(), work_dir.join("plurix")).unwrap();
     // Nor if it is built in the same way.
     let workspace = fs::read_to_string(root().join("Cargo.toml")).unwrap();
     let (_, profile) = workspace.split_once("[profile.dev]").unwrap();
-    fs::create_dir(place.join(".cargo")).unwrap();
+    fs::create_dir(work_dir.join(".cargo")).unwrap();
     fs::write(
-        place.join(".cargo/config.toml"),
+        work_dir.join(".cargo/config.toml"),
         format!("[profile.dev]{profile}"),
     )
     .unwrap();
@@ -150,7 +150,7 @@ fn run(name: &str) {
     let output = Command::new("timeout")
         .args(["--kill-after=10", "300", "bash", "-c"])
         .arg(script(&blocks, free_port()))
-        .current_dir(&place)
+        .current_dir(&work_dir)
         .env("OUT", &out)
         .env("PATH", format!("{}:{path}", bin.display()))
         .env("CARGO_TARGET_DIR", bin.parent().unwrap())
@@ -167,12 +167,12 @@ fn run(name: &str) {
 }
 
 #[test]
-fn the_first_program_is_built_and_outlives_its_processes() {
-    run("first-program.md");
+fn first_program_builds_and_survives_kills() {
+    run_chapter("first-program.md");
 }
 
 #[test]
-fn the_other_chapters_do_what_they_show() {
+fn other_chapters_match_their_output() {
     for name in [
         "activities.md",
         "effects.md",
@@ -182,18 +182,18 @@ fn the_other_chapters_do_what_they_show() {
         "weeks.md",
         "tuning.md",
     ] {
-        run(name);
+        run_chapter(name);
     }
 }
 
 #[test]
-fn machines_meet_with_the_keys_of_the_guide() {
-    run("deployment.md");
+fn deployment_chapter_connects_with_keys() {
+    run_chapter("deployment.md");
 }
 
 /// A block that is neither run nor compiled must say so by being plain text, or a file's format.
 #[test]
-fn every_block_is_of_a_kind_that_is_tested_or_plain() {
+fn every_code_block_has_a_known_language() {
     for entry in fs::read_dir(root().join("docs/guide")).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
         if !name.ends_with(".md") {

@@ -12,57 +12,61 @@ use plurix_net::handshake::{Client, connect};
 use plurix_net::{Connection, Credentials, NetError};
 use plurix_wire::frame::Message;
 use plurix_wire::handshake;
-use plurix_wire::message::{Commit, Join, Life, PageRun, Request, Resume, ToLeader, ToStation};
+use plurix_wire::message::{
+    Commit, IncarnationTag, Join, PageRange, Request, Resume, ToLeader, ToStation,
+};
 use plurix_wire::{CommitNumber, CommitSequence, Generation, Incarnation, PageNumber};
 use serde::Serialize;
 use tempfile::TempDir;
 
-use crate::common::program::Program;
-use crate::common::{LIMIT, Member, PLURIX, issue_keys, port, stations, wait_for, wait_until};
+use crate::common::workload::Workload;
+use crate::common::{
+    Member, PLURIX, WAIT_TIMEOUT, issue_keys, port, stations, wait_for, wait_until,
+};
 
 /// The version of the protocol, as one byte.
-const OURS: u8 = handshake::VERSION as u8;
+const PROTOCOL_VERSION: u8 = handshake::VERSION as u8;
 /// What the page server may need more for all that is done to it: the bytes that one member may have
 /// asked for and not read, and their keeping.
-const MORE_KIB_MAX: u64 = 300 << 10;
+const MAX_MEMORY_GROWTH_KIB: u64 = 300 << 10;
 /// The files that the page server may open.
-const FILES: u64 = 400;
+const MAX_OPEN_FILES: u64 = 400;
 
 /// A page server that listens on TCP with keys, a station that reaches it by TLS, and their work.
-struct Scene {
+struct Fixture {
     dir: TempDir,
     server: Member,
     port: u16,
     keys: Credentials,
     _station: Member,
-    bank: Program,
+    bank: Workload,
 }
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
         let (dir, keys) = issue_keys();
-        let (heap, shown) = (dir.path().join("heap"), keys.display());
+        let (heap, keys_dir) = (dir.path().join("heap"), keys.display());
         let log = dir.path().join("log");
         let mut server = Command::new("sh");
         let line = format!(
-            "ulimit -n {FILES}; exec {PLURIX} \"$@\" 2>{}",
+            "ulimit -n {MAX_OPEN_FILES}; exec {PLURIX} \"$@\" 2>{}",
             log.display()
         );
         server.args(["-c", &line, "sh", "page-server", "--log=plurix=warn"]);
-        let line = format!("--keys {shown} --listen 127.0.0.1:0 --history-bytes 1MiB --dir");
+        let line = format!("--keys {keys_dir} --listen 127.0.0.1:0 --history-bytes 1MiB --dir");
         server.args(line.split(' ')).arg(heap);
-        let (server, ready) = Member::ready_of(server);
+        let (server, ready) = Member::spawn_ready(server);
         let port = port(&ready);
-        let station = format!("station --join 0.0.0.0:{port} --keys {shown}");
-        let (_station, _) = Member::ready(&station);
-        let beside = format!("unix:@plurix-127.0.0.1:{port}");
+        let station = format!("station --join 0.0.0.0:{port} --keys {keys_dir}");
+        let (_station, _) = Member::start_ready(&station);
+        let local_address = format!("unix:@plurix-127.0.0.1:{port}");
         let secret = keys.join("secret");
         Self {
             server,
             port,
             keys: Credentials::from_dir(&keys).unwrap(),
             _station,
-            bank: Program::bank(&beside, Some(&secret)),
+            bank: Workload::bank(&local_address, Some(&secret)),
             dir,
         }
     }
@@ -80,41 +84,44 @@ impl Scene {
         peak.parse().unwrap()
     }
 
-    /// The work goes on, and the log comes to say `why`.
+    /// The work goes on, and the log comes to say `reason`.
     #[track_caller]
-    fn refuses(&mut self, why: &str) {
-        self.bank.goes_on(20);
+    fn assert_rejects(&mut self, reason: &str) {
+        self.bank.wait_for_commits(20);
         let log = self.log();
-        wait_until(why, || {
+        wait_until(reason, || {
             let log = fs::read_to_string(&log).unwrap();
-            let refused = |line: &str| line.contains("refused") && line.contains(why);
+            let refused = |line: &str| line.contains("refused") && line.contains(reason);
             log.lines().any(refused)
         });
     }
 
     /// Somebody of whom nothing is known.
-    fn stranger(&self, says: &[u8]) -> TcpStream {
-        let mut stranger = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
+    fn connect_raw(&self, bytes: &[u8]) -> TcpStream {
+        let mut stream = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
         // The server may close the connection before it has heard all of it.
-        let _ = stranger.write_all(says);
-        stranger
+        let _ = stream.write_all(bytes);
+        stream
     }
 
     /// Somebody who has keys and the secret, at this address.
-    fn insider(&self, address: &str) -> Option<Insider> {
+    fn connect_authenticated(&self, address: &str) -> Option<AuthenticatedPeer> {
         let client = Client {
             credentials: &self.keys,
             cluster: None,
-            shares_memory: false,
-            timeout: LIMIT,
-            reads_only: false,
+            shm_transport: false,
+            timeout: WAIT_TIMEOUT,
+            read_only: false,
         };
         let connected = connect(&address.parse().unwrap(), &client);
-        connected.ok().map(|(connection, _)| Insider(connection))
+        connected
+            .ok()
+            .map(|(connection, _)| AuthenticatedPeer(connection))
     }
 
-    fn insider_by_tls(&self) -> Insider {
-        self.insider(&format!("0.0.0.0:{}", self.port)).unwrap()
+    fn connect_tls(&self) -> AuthenticatedPeer {
+        self.connect_authenticated(&format!("0.0.0.0:{}", self.port))
+            .unwrap()
     }
 }
 
@@ -134,10 +141,10 @@ struct Noise(Vec<u8>);
 
 impl Message for Noise {}
 
-struct Insider(Connection);
+struct AuthenticatedPeer(Connection);
 
-impl Insider {
-    fn say(&mut self, message: &impl Message) {
+impl AuthenticatedPeer {
+    fn send(&mut self, message: &impl Message) {
         self.0.queue(message).unwrap();
         // The server may have closed the connection.
         let _ = self.0.flush();
@@ -155,16 +162,18 @@ impl Insider {
         })
     }
 
-    fn join(&mut self) -> Life {
-        self.say(&ToLeader::Join(Join::default()));
+    fn join(&mut self) -> IncarnationTag {
+        self.send(&ToLeader::Join(Join::default()));
         match self.reply() {
-            Some(ToStation::Welcome(welcome)) => Life::new(welcome.incarnation, welcome.generation),
+            Some(ToStation::Welcome(welcome)) => {
+                IncarnationTag::new(welcome.incarnation, welcome.generation)
+            }
             other => panic!("{other:?}"),
         }
     }
 
     /// Asks again and again and reads nothing; returns whether the server comes to take nothing more.
-    fn floods(&mut self, message: &ToLeader) -> bool {
+    fn flood(&mut self, message: &ToLeader) -> bool {
         // The kernel alone may take tens of mebibytes for a reader that does not come.
         const BYTES: u64 = 64 << 20;
         let mut stalls = 0;
@@ -187,47 +196,53 @@ impl Insider {
 }
 
 #[test]
-fn the_work_goes_on_whatever_strangers_and_members_do() {
-    let mut scene = Scene::new();
-    scene.bank.goes_on(100);
-    let before = scene.peak_kib();
+fn workload_progresses_despite_hostile_peers() {
+    let mut fixture = Fixture::new();
+    fixture.bank.wait_for_commits(100);
+    let before = fixture.peak_kib();
 
     // Those who do not read what they ask for, and those who stop in the middle, are given some time.
-    let mut asks = scene.insider_by_tls();
-    assert!(asks.floods(&ToLeader::Status), "the server buffers it all");
-    let _silent =
-        [&b""[..], &framed(&[7; 100])[..50], &[0x16, 3, 1, 2, 0]].map(|says| scene.stranger(says));
+    let mut status_flooder = fixture.connect_tls();
+    assert!(
+        status_flooder.flood(&ToLeader::Status),
+        "the server buffers it all"
+    );
+    let _silent = [&b""[..], &framed(&[7; 100])[..50], &[0x16, 3, 1, 2, 0]]
+        .map(|bytes| fixture.connect_raw(bytes));
 
-    strangers_are_refused(&mut scene);
-    members_are_refused(&mut scene);
+    check_unauthenticated_peers(&mut fixture);
+    check_protocol_violations(&mut fixture);
 
-    let mut fetches = scene.insider_by_tls();
-    let life = fetches.join();
-    let run = PageRun::new(PageNumber(0), 1000);
+    let mut fetch_flooder = fixture.connect_tls();
+    let tag = fetch_flooder.join();
+    let range = PageRange::new(PageNumber(0), 1000);
     let snapshot = CommitNumber(0);
     let request = Request::Fetch {
-        run,
+        range,
         snapshot,
-        may_be_elsewhere: false,
+        allow_follower_read: false,
     };
     // It is not heard any more, or its session ends and what it still says is dropped.
-    if !fetches.floods(&ToLeader::Request(life, request)) {
-        scene.refuses("too many commits in flight");
+    if !fetch_flooder.flood(&ToLeader::Request(tag, request)) {
+        fixture.assert_rejects("too many commits in flight");
     }
 
     // Before others come, for which those who are silent have to make room.
-    scene.refuses("no handshake within");
-    crowds_keep_nobody_out(&mut scene);
-    scene.refuses("read nothing");
-    let more = scene.peak_kib() - before;
-    assert!(more < MORE_KIB_MAX, "{more} KiB more than before");
+    fixture.assert_rejects("no handshake within");
+    check_connection_flood(&mut fixture);
+    fixture.assert_rejects("read nothing");
+    let growth = fixture.peak_kib() - before;
+    assert!(
+        growth < MAX_MEMORY_GROWTH_KIB,
+        "{growth} KiB more than before"
+    );
 }
 
 /// Of whom nothing is known, and who says what no peer would.
-fn strangers_are_refused(scene: &mut Scene) {
-    let hello = framed(&[b"PLURIX\r\n", &[OURS][..], &[7; 16], &[0]].concat());
+fn check_unauthenticated_peers(fixture: &mut Fixture) {
+    let hello = framed(&[b"PLURIX\r\n", &[PROTOCOL_VERSION][..], &[7; 16], &[0]].concat());
     let tls = [&[0x16, 3, 1, 2, 0], &noise()[..]].concat();
-    for (says, why) in [
+    for (bytes, reason) in [
         (&noise()[..], "does not speak the Plurix protocol"),
         (
             b"GET / HTTP/1.1\r\n\r\n",
@@ -238,120 +253,123 @@ fn strangers_are_refused(scene: &mut Scene) {
         (&hello, "protected by TLS"),
         (&tls, "TLS"),
     ] {
-        let _stranger = scene.stranger(says);
-        scene.refuses(why);
+        let _stream = fixture.connect_raw(bytes);
+        fixture.assert_rejects(reason);
     }
 }
 
 /// Who has keys, and breaks the protocol.
-fn members_are_refused(scene: &mut Scene) {
-    scene.insider_by_tls().say(&Noise(noise()));
-    scene.refuses("malformed message");
-    let joins = ToLeader::Join(Join::default());
-    let resumes = ToLeader::Resume(Resume {
+fn check_protocol_violations(fixture: &mut Fixture) {
+    fixture.connect_tls().send(&Noise(noise()));
+    fixture.assert_rejects("malformed message");
+    let join = ToLeader::Join(Join::default());
+    let resume = ToLeader::Resume(Resume {
         process: 0,
         incarnation: Incarnation(u64::MAX),
         generation: Generation(0),
         through: CommitNumber(0),
         pages: Vec::new(),
     });
-    for (message, why) in [(joins, "out of order"), (resumes, "no longer knows")] {
-        let mut insider = scene.insider_by_tls();
-        if why == "out of order" {
-            insider.join();
+    for (message, reason) in [(join, "out of order"), (resume, "no longer knows")] {
+        let mut peer = fixture.connect_tls();
+        if reason == "out of order" {
+            peer.join();
         }
-        insider.say(&message);
-        scene.refuses(why);
+        peer.send(&message);
+        fixture.assert_rejects(reason);
     }
-    let page = |page| PageRun::new(PageNumber(page), 1);
-    let fetch = |run, snapshot| Request::Fetch {
-        run,
+    let page = |page| PageRange::new(PageNumber(page), 1);
+    let fetch = |range, snapshot| Request::Fetch {
+        range,
         snapshot,
-        may_be_elsewhere: false,
+        allow_follower_read: false,
     };
     let commit = Commit {
         sequence: CommitSequence(9),
         acknowledged: CommitSequence(9),
         snapshot: CommitNumber(0),
         follows: Some(CommitSequence(8)),
-        kept: Vec::new(),
+        dirty: Vec::new(),
         reads: Vec::new(),
         writes: Default::default(),
     };
-    for (request, why) in [
+    for (request, reason) in [
         (
             fetch(page(u32::MAX), CommitNumber(0)),
             "page beyond the heap",
         ),
         (fetch(page(0), CommitNumber(u64::MAX)), "from the future"),
         (
-            Request::Drop {
+            Request::Evict {
                 pages: vec![page(5), page(1)],
             },
             "malformed list",
         ),
         (Request::Commit(commit), "out of the window"),
     ] {
-        let mut insider = scene.insider_by_tls();
-        let own = insider.join();
-        let other = Life::new(Incarnation(own.incarnation.0 - 1), own.generation);
+        let mut peer = fixture.connect_tls();
+        let own = peer.join();
+        let other = IncarnationTag::new(Incarnation(own.incarnation.0 - 1), own.generation);
         // In the name of another, which changes nothing; then in its own.
-        for life in [other, own] {
-            insider.say(&ToLeader::Request(life, request.clone()));
+        for tag in [other, own] {
+            peer.send(&ToLeader::Request(tag, request.clone()));
         }
-        scene.refuses(why);
+        fixture.assert_rejects(reason);
     }
 }
 
 /// Thousands who connect and say nothing, and more members than the page server may have files.
-fn crowds_keep_nobody_out(scene: &mut Scene) {
-    let mut crowd = VecDeque::new();
+fn check_connection_flood(fixture: &mut Fixture) {
+    let mut idle = VecDeque::new();
     for _ in 0..3000 {
-        crowd.push_back(scene.stranger(b""));
-        if crowd.len() > 300 {
-            crowd.pop_front();
+        idle.push_back(fixture.connect_raw(b""));
+        if idle.len() > 300 {
+            idle.pop_front();
         }
     }
-    scene.refuses("too many unauthenticated connections");
-    let beside = format!("unix:@plurix-127.0.0.1:{}", scene.port);
-    let insiders = (0..FILES).map_while(|_| scene.insider(&beside));
-    let insiders: Vec<Insider> = insiders.collect();
-    assert!(insiders.len() < FILES as usize);
-    scene.refuses("more open files");
+    fixture.assert_rejects("too many unauthenticated connections");
+    let local_address = format!("unix:@plurix-127.0.0.1:{}", fixture.port);
+    let peers = (0..MAX_OPEN_FILES).map_while(|_| fixture.connect_authenticated(&local_address));
+    let peers: Vec<AuthenticatedPeer> = peers.collect();
+    assert!(peers.len() < MAX_OPEN_FILES as usize);
+    fixture.assert_rejects("more open files");
 }
 
 #[test]
-fn a_later_version_is_told_which_versions_met() {
+fn version_mismatch_reports_both_versions() {
     let dir = tempfile::tempdir().unwrap();
     let (_server, address) = plain_server(&dir);
     // Magic and version, as they stand in every version, and fields of later times.
-    let hello = framed(&[b"PLURIX\r\n", &[OURS + 1][..], &[0xee; 100]].concat());
-    let mut later = TcpStream::connect(&address).unwrap();
-    later.write_all(&hello).unwrap();
-    let mut answer = Vec::new();
-    later.read_to_end(&mut answer).unwrap();
+    let hello = framed(&[b"PLURIX\r\n", &[PROTOCOL_VERSION + 1][..], &[0xee; 100]].concat());
+    let mut stream = TcpStream::connect(&address).unwrap();
+    stream.write_all(&hello).unwrap();
+    let mut reply = Vec::new();
+    stream.read_to_end(&mut reply).unwrap();
     // Rejected, for the version: ours, and theirs.
-    assert_eq!(answer, framed(&[2, 1, OURS, OURS + 1]));
+    assert_eq!(
+        reply,
+        framed(&[2, 1, PROTOCOL_VERSION, PROTOCOL_VERSION + 1])
+    );
 }
 
 #[test]
-fn strangers_are_parted_with_and_keep_nobody_out() {
+fn unauthenticated_peers_are_dropped_and_block_no_station() {
     let dir = tempfile::tempdir().unwrap();
     let (_server, address) = plain_server(&dir);
     // More than are let wait at a time.
     let connect = |_| TcpStream::connect(&address).unwrap();
     let silent: Vec<TcpStream> = (0..300).map(connect).collect();
-    let (_station, _) = Member::ready(&format!("station --join {address}"));
+    let (_station, _) = Member::start_ready(&format!("station --join {address}"));
     let before = stations(&address);
     let oversized = framed(&[b"PLURIX\r\n\x02", &[7; 5000][..]].concat());
-    for says in [&noise()[..], &oversized, &[0; 4], b""] {
-        let mut stranger = TcpStream::connect(&address).unwrap();
-        let _ = stranger.write_all(says);
-        let _ = stranger.shutdown(Shutdown::Write);
-        let _ = stranger.read_to_end(&mut Vec::new());
+    for bytes in [&noise()[..], &oversized, &[0; 4], b""] {
+        let mut stream = TcpStream::connect(&address).unwrap();
+        let _ = stream.write_all(bytes);
+        let _ = stream.shutdown(Shutdown::Write);
+        let _ = stream.read_to_end(&mut Vec::new());
     }
-    for mut stranger in silent {
-        assert_eq!(stranger.read(&mut [0; 64]).unwrap(), 0);
+    for mut stream in silent {
+        assert_eq!(stream.read(&mut [0; 64]).unwrap(), 0);
     }
     assert_eq!((stations(&address), before.len()), (before, 1));
 }
@@ -360,6 +378,6 @@ fn strangers_are_parted_with_and_keep_nobody_out() {
 fn plain_server(dir: &TempDir) -> (Member, String) {
     let heap = dir.path().join("heap");
     let line = format!("page-server --dir {} --listen 127.0.0.1:0", heap.display());
-    let (server, ready) = Member::ready(&line);
+    let (server, ready) = Member::start_ready(&line);
     (server, format!("127.0.0.1:{}", port(&ready)))
 }

@@ -13,10 +13,10 @@ use serde_json::Value;
 
 use crate::common::c::compile_job;
 use crate::common::{
-    Member, PLURIX, assert_fails, errors, file, join, json, json_of, output, plurix, text,
-    wait_for, wait_until,
+    Member, PLURIX, assert_fails, join, json, json_of, output, plurix, stderr_text, text, wait_for,
+    wait_until, write_file,
 };
-use crate::servers::Servers;
+use crate::replication::Servers;
 
 /// The path of the compiled `data/job.c`, or `None` after reporting a skip.
 fn program() -> Option<&'static str> {
@@ -43,9 +43,9 @@ fn job(address: &str, number: u64) -> Value {
 }
 
 fn wait_for_checkpoints(address: &str, number: u64) {
-    let lines = || job(address, number)["lines"].as_u64().unwrap();
-    let before = lines();
-    wait_until("checkpoints", || lines() > before + 1);
+    let checkpoints = || job(address, number)["lines"].as_u64().unwrap();
+    let before = checkpoints();
+    wait_until("checkpoints", || checkpoints() > before + 1);
 }
 
 fn wait_for_reason(address: &str, number: u64, part: &str) {
@@ -57,7 +57,7 @@ fn wait_for_reason(address: &str, number: u64, part: &str) {
 }
 
 fn station(address: &str) -> Member {
-    Member::ready(&format!("station --join {address}")).0
+    Member::start_ready(&format!("station --join {address}")).0
 }
 
 /// Starts `output --follow`, with its standard output and error in files of `dir`.
@@ -65,7 +65,7 @@ fn follow(dir: &Path, address: &str, number: u64) -> (Member, [PathBuf; 2]) {
     let files = ["out", "err"].map(|name| dir.join(name));
     let [out, err] = files.each_ref().map(|file| file.display());
     let setup = format!("exec >{out} 2>{err}");
-    let command = after(
+    let command = after_shell_setup(
         &setup,
         &format!("output {number} --follow --join {address}"),
     );
@@ -73,7 +73,7 @@ fn follow(dir: &Path, address: &str, number: u64) -> (Member, [PathBuf; 2]) {
 }
 
 /// The command with `arguments`, run after the shell command `setup`.
-fn after(setup: &str, arguments: &str) -> Command {
+fn after_shell_setup(setup: &str, arguments: &str) -> Command {
     let mut command = Command::new("sh");
     command.args(["-c", &format!("{setup} && exec \"$@\""), "sh", PLURIX]);
     command
@@ -106,20 +106,30 @@ fn workers_of(station: &Member) -> Vec<Pid> {
 }
 
 #[test]
-fn a_worker_that_cannot_start_fails_the_job_with_the_cause() {
+fn worker_startup_failure_fails_job_with_cause() {
     let Some(program) = program() else { return };
     // The station can map this heap once, but a worker cannot map it three times more.
     let line = format!("run {program} fill 4 x --stations 1 --heap-bytes 16GiB --memory 1MiB");
-    let run = after("ulimit -v 20000000", &line).output().unwrap();
+    let run = after_shell_setup("ulimit -v 20000000", &line)
+        .output()
+        .unwrap();
     assert_eq!(run.status.code(), Some(1));
-    assert!(errors(&run).contains("ulimit -v"), "{}", errors(&run));
+    assert!(
+        stderr_text(&run).contains("ulimit -v"),
+        "{}",
+        stderr_text(&run)
+    );
     let run = output(&format!("run {program} fill 4 x --heap-bytes 1GiB"));
     assert_eq!(run.status.code(), Some(1));
-    assert!(errors(&run).contains("--heap-bytes"), "{}", errors(&run));
+    assert!(
+        stderr_text(&run).contains("--heap-bytes"),
+        "{}",
+        stderr_text(&run)
+    );
 }
 
 #[test]
-fn a_job_reports_that_it_waits_for_a_station_or_for_address_space() {
+fn job_reports_waiting_for_station_or_address_space() {
     let Some(program) = program() else { return };
     let dir = tempfile::tempdir().unwrap();
     // Room for one job.
@@ -142,12 +152,12 @@ fn a_job_reports_that_it_waits_for_a_station_or_for_address_space() {
     fs::write(stop, "").unwrap();
     let printed = text(&format!("output {second} --follow --join {address}"));
     assert_eq!(printed, "filled\nsecond\n");
-    assert_eq!(follower.end().0, Some(0));
+    assert_eq!(follower.wait().0, Some(0));
     assert_counted(&fs::read_to_string(out).unwrap());
 }
 
 #[test]
-fn a_stopped_worker_is_replaced_and_a_survivor_takes_over_a_lost_station() {
+fn stopped_worker_is_replaced_and_failed_station_taken_over() {
     let Some(program) = program() else { return };
     let dir = tempfile::tempdir().unwrap();
     let (_server, address) = Member::server(&dir.path().join("heap"), "");
@@ -185,7 +195,7 @@ fn clients_continue_when_the_leader_fails() {
     );
     let (follower, [out, err]) = follow(dir.path(), &address, number);
     let mut top = Member::start(&format!("top {address} --json --every 250ms"));
-    top.says();
+    top.next_json();
     for signal in [Signal::KILL, Signal::STOP, Signal::TERM] {
         let length = || fs::metadata(&out).map_or(0, |file| file.len());
         let before = length();
@@ -198,20 +208,24 @@ fn clients_continue_when_the_leader_fails() {
         assert_eq!(printed, "filled\nother\n");
         servers.members[leader] = None;
         servers.launch(leader);
-        servers.catch_up();
+        servers.wait_for_catch_up();
     }
     fs::write(stop, "").unwrap();
-    assert_eq!(follower.end().0, Some(0), "{:?}", fs::read_to_string(err));
+    assert_eq!(follower.wait().0, Some(0), "{:?}", fs::read_to_string(err));
     assert_counted(&fs::read_to_string(out).unwrap());
-    assert!(!top.has_ended());
+    assert!(!top.has_exited());
 }
 
 #[test]
-fn a_crashed_program_is_not_reported_as_verified() {
+fn crashed_job_is_not_reported_as_verified() {
     let Some(program) = program() else { return };
     let run = output(&format!("run {program} crash --stations 1"));
     assert_eq!(run.status.code(), Some(139));
-    assert!(!errors(&run).contains("verified"), "{}", errors(&run));
+    assert!(
+        !stderr_text(&run).contains("verified"),
+        "{}",
+        stderr_text(&run)
+    );
     let summary = json("run jacobi --side 20 --iterations 2 --no-verify --json");
     assert_eq!(summary.get("verified"), None);
 }
@@ -220,22 +234,22 @@ fn a_crashed_program_is_not_reported_as_verified() {
 fn many_locks_survive_a_rollback_and_too_many_are_an_error() {
     let Some(program) = program() else { return };
     let dir = tempfile::tempdir().unwrap();
-    let mark = file(dir.path(), "mark", b"");
-    let run = |held: u32, more: &str| {
+    let mark = write_file(dir.path(), "mark", b"");
+    let run = |held: u32, extra_args: &str| {
         output(&format!(
-            "run {program} locks {held} {} --every 10ms {more}",
+            "run {program} locks {held} {} --every 10ms {extra_args}",
             mark.display()
         ))
     };
     let held = run(200, "--apart");
-    assert_eq!(held.stdout, b"released 1\n", "{}", errors(&held));
+    assert_eq!(held.stdout, b"released 1\n", "{}", stderr_text(&held));
     assert!(!mark.exists());
     let refused = run(5000, "");
     assert_eq!(refused.status.code(), Some(1));
     assert!(
-        errors(&refused).contains("5000 locks"),
+        stderr_text(&refused).contains("5000 locks"),
         "{}",
-        errors(&refused)
+        stderr_text(&refused)
     );
 }
 
@@ -254,14 +268,14 @@ fn any_directory_name_works_also_from_another_working_directory() {
             "run {program} count {} --page-servers {servers}",
             stop.display()
         );
-        let run = |cwd: &Path, heap: &Path, more: &str| {
-            let mut command = plurix(&format!("{line} --every 20ms {more} --dir"));
+        let run = |cwd: &Path, heap: &Path, extra_args: &str| {
+            let mut command = plurix(&format!("{line} --every 20ms {extra_args} --dir"));
             command.arg(heap).current_dir(cwd);
             command
         };
         let mut first = Member::spawn(run(dir.path(), heap, ""));
-        assert_eq!(first.says(), 0);
-        first.end_by(Signal::INT);
+        assert_eq!(first.next_json(), 0);
+        first.stop_with(Signal::INT);
         fs::write(&stop, "").unwrap();
         let (parent, inner) = (
             dir.path().parent().unwrap(),
@@ -273,7 +287,7 @@ fn any_directory_name_works_also_from_another_working_directory() {
 }
 
 #[test]
-fn a_socket_path_may_be_long_and_need_not_be_utf_8() {
+fn socket_path_may_be_long_and_non_utf8() {
     let dir = tempfile::tempdir().unwrap();
     let heap = dir
         .path()
@@ -283,7 +297,7 @@ fn a_socket_path_may_be_long_and_need_not_be_utf_8() {
     let socket = heap.join("socket");
     let mut server = plurix("page-server --dir");
     server.arg(heap.join("heap")).arg("--listen").arg(&socket);
-    let _server = Member::ready_of(server);
+    let _server = Member::spawn_ready(server);
     let mut checkpoint = plurix("checkpoint now --json --join");
     checkpoint.arg(&socket);
     json_of(checkpoint);
@@ -327,7 +341,7 @@ impl Drop for Cgroup {
 }
 
 #[test]
-fn a_run_that_exceeds_its_memory_limit_stops_and_names_it() {
+fn run_over_memory_limit_stops_and_reports_limit() {
     let cgroup = Cgroup::create("oom", 200 << 20);
     let Some(cgroup) = plurix_skip::or_skip("cgroups", cgroup) else {
         return;
@@ -335,20 +349,20 @@ fn a_run_that_exceeds_its_memory_limit_stops_and_names_it() {
     let enter = format!("echo $$ >{}/cgroup.procs", cgroup.0.display());
     let job = program().map(|program| format!("{program} fill 400000 x --stations 1"));
     for line in std::iter::once("jacobi --side 4000".to_owned()).chain(job) {
-        let run = after(&enter, &format!("run {line} --quiet --timeout 120s"));
+        let run = after_shell_setup(&enter, &format!("run {line} --quiet --timeout 120s"));
         let run = { run }.output().unwrap();
         assert!(!run.status.success());
         assert!(
-            errors(&run).contains("limit is 200 MiB"),
+            stderr_text(&run).contains("limit is 200 MiB"),
             "{}",
-            errors(&run)
+            stderr_text(&run)
         );
     }
 }
 
 /// What the cluster uses while no job is running, in bytes.
 #[derive(Debug)]
-struct Space {
+struct ResourceUsage {
     heap: u64,
     server_memory: u64,
     station_memory: u64,
@@ -380,7 +394,11 @@ fn disk_bytes(path: &Path) -> u64 {
 }
 
 /// Runs batches of jobs in sequence that each fill `kib` KiB, and measures after each batch.
-fn run_jobs<const N: usize>(batches: [u64; N], kib: u64, options: &str) -> Option<[Space; N]> {
+fn run_jobs<const N: usize>(
+    batches: [u64; N],
+    kib: u64,
+    options: &str,
+) -> Option<[ResourceUsage; N]> {
     let program = program()?;
     let dir = tempfile::tempdir().unwrap();
     let heap = dir.path().join("heap");
@@ -388,7 +406,7 @@ fn run_jobs<const N: usize>(batches: [u64; N], kib: u64, options: &str) -> Optio
     let station = station(&address);
     let mut observer = join(&address);
     let mut last = 0;
-    let spaces = batches.map(|count| {
+    let usages = batches.map(|count| {
         for _ in 0..count {
             last += 1;
             let line = format!("--workers 1 --every 1ms {program} fill {kib} {last}");
@@ -405,7 +423,7 @@ fn run_jobs<const N: usize>(batches: [u64; N], kib: u64, options: &str) -> Optio
             observer.transaction(|tx| tx.alloc(0_u64)).unwrap();
             text(&format!("checkpoint now --join {address}"));
         }
-        Space {
+        ResourceUsage {
             heap: allocated,
             server_memory: resident_bytes(&server),
             station_memory: resident_bytes(&station),
@@ -419,7 +437,7 @@ fn run_jobs<const N: usize>(batches: [u64; N], kib: u64, options: &str) -> Optio
         assert_eq!(first.stdout, b"filled\n1\n");
     }
     observer.check_heap().unwrap();
-    Some(spaces)
+    Some(usages)
 }
 
 #[test]

@@ -18,49 +18,49 @@ mod common;
 
 const MIB: u64 = 1 << 20;
 /// What a transaction writes or reads.
-const PIECE_BYTES: u64 = MIB;
+const CHUNK_BYTES: u64 = MIB;
 /// Far behind what a new heap uses.
 const BASE: u64 = 1 << 34;
 
 /// The most memory of its own that a process has had, files aside: those are the system's to take back.
-struct Watch {
-    most: Arc<AtomicU64>,
-    over: Arc<AtomicBool>,
+struct MemoryMonitor {
+    peak: Arc<AtomicU64>,
+    stop: Arc<AtomicBool>,
 }
 
-impl Watch {
-    fn on(process: u32) -> Self {
-        let (most, over) = (
+impl MemoryMonitor {
+    fn start(pid: u32) -> Self {
+        let (peak, stop) = (
             Arc::new(AtomicU64::new(0)),
             Arc::new(AtomicBool::new(false)),
         );
-        let watch = Self {
-            most: most.clone(),
-            over: over.clone(),
+        let monitor = Self {
+            peak: peak.clone(),
+            stop: stop.clone(),
         };
         thread::spawn(move || {
-            while !over.load(Ordering::Relaxed) {
-                most.fetch_max(memory_of(process), Ordering::Relaxed);
+            while !stop.load(Ordering::Relaxed) {
+                peak.fetch_max(memory_of(pid), Ordering::Relaxed);
                 thread::sleep(Duration::from_millis(2));
             }
         });
-        watch
+        monitor
     }
 
-    fn most(&self) -> u64 {
-        self.most.load(Ordering::Relaxed)
+    fn peak(&self) -> u64 {
+        self.peak.load(Ordering::Relaxed)
     }
 }
 
-impl Drop for Watch {
+impl Drop for MemoryMonitor {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
     }
 }
 
 /// Bytes of anonymous and shared memory of a process.
-fn memory_of(process: u32) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
+fn memory_of(pid: u32) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let lines = status
         .lines()
         .filter(|line| line.starts_with("RssAnon:") || line.starts_with("RssShmem:"));
@@ -68,12 +68,12 @@ fn memory_of(process: u32) -> u64 {
     kib.sum::<u64>() << 10
 }
 
-fn piece(at: u64) -> Ptr<[u64]> {
-    Ptr::slice_at(BASE + at, PIECE_BYTES / 8)
+fn chunk(at: u64) -> Ptr<[u64]> {
+    Ptr::slice_at(BASE + at, CHUNK_BYTES / 8)
 }
 
 /// What stands in word `index` of the piece at `at`.
-fn word(at: u64, index: u64) -> u64 {
+fn expected_word(at: u64, index: u64) -> u64 {
     (at + 8 * index).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
@@ -89,33 +89,36 @@ fn write_and_verify(heap: u64, cache: u64) -> (u64, u64) {
     let address: Address = address.parse().unwrap();
     let server_pid = server.pid().as_raw_nonzero().get() as u32;
     let before = (memory_of(server_pid), memory_of(std::process::id()));
-    let watches = (Watch::on(server_pid), Watch::on(std::process::id()));
+    let monitors = (
+        MemoryMonitor::start(server_pid),
+        MemoryMonitor::start(std::process::id()),
+    );
     let mut options = Options::default();
     options.cache_bytes = cache;
-    let mut words = vec![0; PIECE_BYTES as usize / 8];
+    let mut words = vec![0; CHUNK_BYTES as usize / 8];
     let mut writer = Station::join(&address, options.clone()).unwrap();
-    for at in (0..heap).step_by(PIECE_BYTES as usize) {
+    for at in (0..heap).step_by(CHUNK_BYTES as usize) {
         for (index, value) in words.iter_mut().enumerate() {
-            *value = word(at, index as u64);
+            *value = expected_word(at, index as u64);
         }
         writer
-            .transaction(|tx| tx.set_slice(piece(at), &words))
+            .transaction(|tx| tx.set_slice(chunk(at), &words))
             .unwrap();
     }
     drop(writer);
     let mut reader = Station::join(&address, options).unwrap();
-    for at in (0..heap).step_by(PIECE_BYTES as usize) {
-        let differs = reader.transaction(|tx| {
-            let words = tx.get(piece(at))?.iter().enumerate();
+    for at in (0..heap).step_by(CHUNK_BYTES as usize) {
+        let mismatches = reader.transaction(|tx| {
+            let words = tx.get(chunk(at))?.iter().enumerate();
             Ok(words
-                .filter(|(index, value)| **value != word(at, *index as u64))
+                .filter(|(index, value)| **value != expected_word(at, *index as u64))
                 .count())
         });
-        assert_eq!(differs.unwrap(), 0, "piece at {at}");
+        assert_eq!(mismatches.unwrap(), 0, "piece at {at}");
     }
     (
-        watches.0.most().saturating_sub(before.0),
-        watches.1.most().saturating_sub(before.1),
+        monitors.0.peak().saturating_sub(before.0),
+        monitors.1.peak().saturating_sub(before.1),
     )
 }
 
@@ -133,7 +136,7 @@ fn server_bytes_max(heap: u64, cache: u64) -> u64 {
 }
 
 #[track_caller]
-fn stays_within(heap: u64, cache: u64) {
+fn assert_memory_bounded(heap: u64, cache: u64) {
     let (server, station) = write_and_verify(heap, cache);
     let in_mib = |bytes: u64| bytes / MIB;
     println!(
@@ -158,12 +161,12 @@ fn stays_within(heap: u64, cache: u64) {
 }
 
 #[test]
-fn a_heap_of_16_times_the_memory_is_written_and_verified() {
-    stays_within(512 * MIB, 32 * MIB);
+fn heap_16_times_cache_size_is_written_and_verified() {
+    assert_memory_bounded(512 * MIB, 32 * MIB);
 }
 
 #[test]
 #[ignore = "takes a minute, and 5 GiB of disk"]
-fn a_heap_of_4_gib_is_written_and_verified_in_256_mib() {
-    stays_within(4096 * MIB, 256 * MIB);
+fn heap_of_4_gib_is_written_and_verified_in_256_mib() {
+    assert_memory_bounded(4096 * MIB, 256 * MIB);
 }

@@ -2,10 +2,10 @@
 //! system does not have.
 use std::process::{Command, Output};
 
-use crate::common::{Member, PLURIX, assert_fails, errors, json_of, server_line};
+use crate::common::{Member, PLURIX, assert_fails, json_of, server_args, stderr_text};
 
 /// The command under `ulimit -v`, in KiB.
-fn limited(kib: u64, arguments: &str) -> Command {
+fn with_address_limit(kib: u64, arguments: &str) -> Command {
     let mut command = Command::new("sh");
     let line = format!("ulimit -v {kib} && exec {PLURIX} {arguments}");
     command.args(["-c", &line]);
@@ -13,25 +13,25 @@ fn limited(kib: u64, arguments: &str) -> Command {
 }
 
 #[test]
-fn a_team_finds_room_where_addresses_are_few() {
+fn team_runs_with_limited_address_space() {
     let line = "run jacobi --side 100 --iterations 50 --stations 2 --json --timeout 60s";
-    let run = json_of(limited(1_600_000, line));
+    let run = json_of(with_address_limit(1_600_000, line));
     assert_eq!(run["verified"], true, "{run}");
     assert_eq!(run["deaths"].as_array().map(Vec::len), Some(0), "{run}");
 }
 
 #[test]
-fn a_station_with_too_few_addresses_says_so_and_is_not_started_again() {
+fn station_out_of_address_space_fails_without_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (_server, address) = Member::server(&dir.path().join("heap"), "--heap-bytes 1TiB");
     let parts = ["ulimit -v", "--heap-bytes"];
-    let station = limited(1_600_000, &format!("station --join {address}"));
+    let station = with_address_limit(1_600_000, &format!("station --join {address}"));
     assert_fails(&{ station }.output().unwrap(), 3, &parts);
 
-    let run = limited(1_600_000, "run bank --heap-bytes 1TiB --timeout 60s");
+    let run = with_address_limit(1_600_000, "run bank --heap-bytes 1TiB --timeout 60s");
     let run = { run }.output().unwrap();
     assert_fails(&run, 1, &parts);
-    assert!(!errors(&run).contains("died"), "{}", errors(&run));
+    assert!(!stderr_text(&run).contains("died"), "{}", stderr_text(&run));
 }
 
 /// Runs the command while the kernel refuses every `flock`; nothing where there is no `strace`.
@@ -46,7 +46,7 @@ fn without_locks(arguments: &str) -> Option<Output> {
     let output = command.arg(PLURIX).args(arguments.split(' ')).output();
     let output = output
         .ok()
-        .filter(|output| !errors(output).starts_with("strace:"));
+        .filter(|output| !stderr_text(output).starts_with("strace:"));
     if output.is_none() {
         plurix_skip::skip("strace", "strace is missing or may not trace");
     }
@@ -54,7 +54,7 @@ fn without_locks(arguments: &str) -> Option<Output> {
 }
 
 #[test]
-fn a_heap_on_a_file_system_without_locks_is_refused_by_name() {
+fn file_system_without_flock_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let heap = dir.path().join("heap");
     let line = format!("page-server --dir {} --listen unix:s", heap.display());
@@ -62,5 +62,5 @@ fn a_heap_on_a_file_system_without_locks_is_refused_by_name() {
         assert_fails(&output, 1, &["locks no files", "flock", " at /"]);
     }
     // Nothing stands in the way of one with locks.
-    drop(Member::ready(&server_line(&heap)));
+    drop(Member::start_ready(&server_args(&heap)));
 }

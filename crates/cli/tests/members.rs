@@ -6,15 +6,15 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::common::{
-    Member, assert_fails, file, json, output, server_line, stations, text, wait_until,
+    Member, assert_fails, json, output, server_args, stations, text, wait_until, write_file,
 };
 
 #[test]
-fn a_cluster_is_started_looked_at_and_shut_down() {
+fn cluster_starts_reports_status_and_shuts_down() {
     let dir = tempfile::tempdir().unwrap();
     let heap = dir.path().join("heap");
     let (server, address) = Member::server(&heap, "--heap-bytes 1GiB");
-    let (station, ready) = Member::ready(&format!("station --join {address} --station 7"));
+    let (station, ready) = Member::start_ready(&format!("station --join {address} --station 7"));
     assert_eq!(ready["station"], 7);
     let incarnation = ready["incarnation"].as_u64().unwrap();
     assert_eq!(stations(&address), [(7, incarnation)]);
@@ -27,27 +27,27 @@ fn a_cluster_is_started_looked_at_and_shut_down() {
             .status
             .success()
     );
-    assert_eq!((server.end().0, station.end().0), (Some(0), Some(0)));
+    assert_eq!((server.wait().0, station.wait().0), (Some(0), Some(0)));
     // The heap is still there, with a clean mark, in the next term.
-    let (server, ready) = Member::ready(&server_line(&heap));
+    let (server, ready) = Member::start_ready(&server_args(&heap));
     assert_eq!(
         (&ready["term"], &ready["rolled_back"]),
         (&Value::from(2), &Value::from(false))
     );
-    assert_eq!(server.end_by(Signal::TERM).0, Some(0));
+    assert_eq!(server.stop_with(Signal::TERM).0, Some(0));
 }
 
 #[test]
-fn where_nobody_listens_that_is_said() {
+fn missing_page_server_is_reported() {
     let dir = tempfile::tempdir().unwrap();
-    let nobody = format!("unix:{}/nobody", dir.path().display());
+    let unused_address = format!("unix:{}/nobody", dir.path().display());
     for line in [
         "status --join",
         "shutdown --join",
         "station --patience 0s --join",
     ] {
         assert_fails(
-            &output(&format!("{line} {nobody}")),
+            &output(&format!("{line} {unused_address}")),
             1,
             &["no page server", "nobody"],
         );
@@ -60,7 +60,7 @@ fn where_nobody_listens_that_is_said() {
 }
 
 #[test]
-fn a_station_waits_for_its_page_server() {
+fn station_waits_for_page_server() {
     let dir = tempfile::tempdir().unwrap();
     let heap = dir.path().join("heap");
     let address = format!("unix:{}.socket", heap.display());
@@ -69,15 +69,15 @@ fn a_station_waits_for_its_page_server() {
     wait_until("the station", || stations(&address).len() == 1);
     // It outlives a page server that is killed, in the same incarnation.
     let before = stations(&address);
-    server.end_by(Signal::KILL);
+    server.stop_with(Signal::KILL);
     let (_server, address) = Member::server(&heap, "");
     wait_until("the station", || stations(&address) == before);
-    assert_eq!(station.end_by(Signal::INT).0, Some(0));
+    assert_eq!(station.stop_with(Signal::INT).0, Some(0));
     assert_eq!(stations(&address), []);
 }
 
 #[test]
-fn a_directory_or_port_in_use_is_named() {
+fn directory_or_port_in_use_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let heap = dir.path().join("heap");
     let (server, _) = Member::server(&heap, "");
@@ -99,7 +99,7 @@ fn a_directory_or_port_in_use_is_named() {
 }
 
 #[test]
-fn other_machines_are_let_in_with_keys_or_a_secret_only() {
+fn public_listener_requires_keys_or_secret() {
     let dir = tempfile::tempdir().unwrap();
     let heap = dir.path().join("heap").display().to_string();
     let open = output(&format!("page-server --dir {heap} --listen 0.0.0.0:0"));
@@ -108,7 +108,7 @@ fn other_machines_are_let_in_with_keys_or_a_secret_only() {
         "page-server --dir {heap} --listen 0.0.0.0:0 --insecure-plain"
     ));
     assert_fails(&open, 1, &["0.0.0.0:0", "--secret-file"]);
-    let short = file(dir.path(), "short", b"short");
+    let short = write_file(dir.path(), "short", b"short");
     let short = output(&format!(
         "page-server --dir {heap} --secret-file {}",
         short.display()
@@ -117,10 +117,10 @@ fn other_machines_are_let_in_with_keys_or_a_secret_only() {
 }
 
 #[test]
-fn a_wrong_secret_is_refused_and_the_right_one_is_not() {
+fn only_correct_secret_is_accepted() {
     let dir = tempfile::tempdir().unwrap();
-    let right = file(dir.path(), "right", b"a secret that is long enough\n");
-    let wrong = file(dir.path(), "wrong", b"another one of such a length\n");
+    let right = write_file(dir.path(), "right", b"a secret that is long enough\n");
+    let wrong = write_file(dir.path(), "wrong", b"another one of such a length\n");
     let (right, wrong) = (right.display(), wrong.display());
     let heap = dir.path().join("heap");
     let (_server, address) = Member::server(&heap, &format!("--secret-file {right}"));
@@ -131,31 +131,31 @@ fn a_wrong_secret_is_refused_and_the_right_one_is_not() {
         }
     }
     let secret = format!("--secret-file {right}");
-    let (_station, _) = Member::ready(&format!("station --join {address} {secret}"));
+    let (_station, _) = Member::start_ready(&format!("station --join {address} {secret}"));
     let status = json(&format!("status --json --join {address} {secret}"));
     assert_eq!(status["stations"].as_array().unwrap().len(), 1);
 }
 
 #[test]
-fn a_station_does_not_join_another_cluster_unawares() {
+fn station_does_not_reconnect_to_different_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let heap = dir.path().join("heap");
     let (server, address) = Member::server(&heap, "");
-    let (station, _) = Member::ready(&format!("station --join {address}"));
-    server.end_by(Signal::KILL);
+    let (station, _) = Member::start_ready(&format!("station --join {address}"));
+    server.stop_with(Signal::KILL);
     let other = dir.path().join("other");
     let other = other.display();
-    let _other = Member::ready(&format!("page-server --dir {other} --listen {address}"));
-    let (code, errors) = station.end();
+    let _other = Member::start_ready(&format!("page-server --dir {other} --listen {address}"));
+    let (code, errors) = station.wait();
     assert_eq!(code, Some(1));
     assert!(errors.contains("serves cluster"), "{errors}");
 }
 
 #[test]
-fn a_number_that_is_taken_is_refused() {
+fn duplicate_station_number_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let (_server, address) = Member::server(&dir.path().join("heap"), "");
-    let (_station, _) = Member::ready(&format!("station --join {address} --station 1"));
+    let (_station, _) = Member::start_ready(&format!("station --join {address} --station 1"));
     let second = output(&format!(
         "station --join {address} --station 1 --patience 100ms"
     ));

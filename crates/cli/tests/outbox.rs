@@ -15,25 +15,25 @@ const NAME: &str = "receipts";
 const KILLS: u32 = 6;
 
 /// A journal in a station that dies every few entries, with the last one taken but not removed.
-struct Mortal {
+struct CrashingSink {
     journal: Journal,
-    left: u32,
+    remaining: u32,
 }
 
-impl Sink for Mortal {
-    fn newest(&self) -> u64 {
-        self.journal.newest()
+impl Sink for CrashingSink {
+    fn last_number(&self) -> u64 {
+        self.journal.last_number()
     }
 
-    fn take(&mut self, entry: &Entry) -> std::io::Result<()> {
-        self.journal.take(entry)?;
-        self.left -= 1;
-        assert!(self.left > 0, "dies");
+    fn accept(&mut self, entry: &Entry) -> std::io::Result<()> {
+        self.journal.accept(entry)?;
+        self.remaining -= 1;
+        assert!(self.remaining > 0, "dies");
         Ok(())
     }
 
-    fn settle(&mut self) -> std::io::Result<()> {
-        self.journal.settle()
+    fn sync(&mut self) -> std::io::Result<()> {
+        self.journal.sync()
     }
 }
 
@@ -62,14 +62,14 @@ fn push(address: &str, stop: &AtomicBool) -> u64 {
 
 /// Delivers in one life after the other, until all of what was pushed is delivered.
 fn deliver(address: &str, path: &Path, stop: &AtomicBool) {
-    for life in 1.. {
-        let died = thread::scope(|scope| {
-            let life = scope.spawn(move || {
+    for incarnation in 1.. {
+        let crashed = thread::scope(|scope| {
+            let deliverer = scope.spawn(move || {
                 let mut station = join(address);
                 let journal = Journal::open(path).unwrap();
-                let mut sink = Mortal {
+                let mut sink = CrashingSink {
                     journal,
-                    left: 40 * life,
+                    remaining: 40 * incarnation,
                 };
                 loop {
                     let is_last = stop.load(Ordering::Relaxed);
@@ -83,30 +83,30 @@ fn deliver(address: &str, path: &Path, stop: &AtomicBool) {
                     }
                 }
             });
-            life.join().is_err()
+            deliverer.join().is_err()
         });
-        if !died {
+        if !crashed {
             return;
         }
     }
 }
 
 #[test]
-fn each_entry_is_in_the_journal_once_whoever_dies() {
+fn entries_are_journaled_exactly_once_despite_crashes() {
     for durability in ["memory", "durable"] {
         let dir = tempfile::tempdir().unwrap();
         let heap = dir.path().join("heap");
         let path = dir.path().join("journal");
-        let more = format!("--durability {durability}");
-        let (mut server, address) = Member::server(&heap, &more);
+        let options = format!("--durability {durability}");
+        let (mut server, address) = Member::server(&heap, &options);
         let (ended, drained) = (AtomicBool::new(false), AtomicBool::new(false));
         let pushed = thread::scope(|scope| {
             let pusher = scope.spawn(|| push(&address, &ended));
             let deliverer = scope.spawn(|| deliver(&address, &path, &drained));
             for _ in 0..KILLS {
                 thread::sleep(Duration::from_millis(150));
-                server.end_by(Signal::KILL);
-                (server, _) = Member::server(&heap, &more);
+                server.stop_with(Signal::KILL);
+                (server, _) = Member::server(&heap, &options);
             }
             ended.store(true, Ordering::Relaxed);
             let pushed = pusher.join().unwrap();
@@ -117,9 +117,9 @@ fn each_entry_is_in_the_journal_once_whoever_dies() {
         let journal = fs::read_to_string(&path).unwrap();
         assert_eq!(journal.lines().count() as u64, pushed, "{durability}");
         for (line, number) in journal.lines().zip(1..) {
-            let is_own = line.starts_with(&format!("{number} "));
+            let has_number = line.starts_with(&format!("{number} "));
             assert!(
-                is_own && line.ends_with(&format!(" entry {number}")),
+                has_number && line.ends_with(&format!(" entry {number}")),
                 "{line}"
             );
         }

@@ -61,7 +61,7 @@ impl Cluster {
         })
     }
 
-    fn wait_until_lost(&self, host: usize) {
+    fn wait_until_failed(&self, host: usize) {
         wait_until("the loss to be noticed", || {
             self.roles().get(host).is_some_and(|it| it == "lost")
         });
@@ -86,7 +86,7 @@ fn links_return_after_a_one_way_partition_and_after_a_reboot() {
     others
         .iter()
         .for_each(|other| cluster.network.block(*other, leader));
-    cluster.wait_until_lost(leader);
+    cluster.wait_until_failed(leader);
     others
         .iter()
         .for_each(|other| cluster.network.unblock(*other, leader));
@@ -101,21 +101,21 @@ fn links_return_after_a_one_way_partition_and_after_a_reboot() {
 }
 
 #[test]
-fn a_removal_just_after_a_silent_crash_is_refused() {
+fn removal_right_after_silent_crash_is_rejected() {
     let Some(cluster) = Cluster::start() else {
         return;
     };
     let leader = cluster.leader();
-    let (healthy, lost) = ((leader + 1) % 3, (leader + 2) % 3);
-    cluster.network.crash(lost);
+    let (healthy, failed) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.network.crash(failed);
     let remove = format!("members remove {}", cluster.address(healthy));
     let refused = cluster.client(&remove).output().unwrap();
-    assert_fails(&refused, 1, &["quorum", &cluster.address(lost)]);
+    assert_fails(&refused, 1, &["quorum", &cluster.address(failed)]);
 }
 
 #[test]
 #[ignore = "waits for TCP keepalive probes"]
-fn a_command_ends_when_the_host_of_its_page_server_crashes() {
+fn command_fails_when_page_server_host_crashes() {
     let Some(network) = Network::new(2) else {
         return;
     };
@@ -124,7 +124,7 @@ fn a_command_ends_when_the_host_of_its_page_server_crashes() {
     let line = format!(
         "page-server --dir {dir}/heap --listen {address} --listen unix:{dir}/socket --every 60min"
     );
-    let (server, _) = Member::ready_of(host.plurix_with_keys(&line));
+    let (server, _) = Member::spawn_ready(host.plurix_with_keys(&line));
     let mut options = plurix::Options::default();
     options.credentials = plurix::net::Credentials::from_dir(&host.keys).unwrap();
     let socket = format!("unix:{dir}/socket").parse().unwrap();
@@ -139,6 +139,6 @@ fn a_command_ends_when_the_host_of_its_page_server_crashes() {
     let client = Member::spawn(network.host(1).plurix_with_keys(&command));
     std::thread::sleep(std::time::Duration::from_secs(2));
     network.detach(0);
-    let (code, errors) = client.end();
+    let (code, errors) = client.wait();
     assert_eq!(code, Some(1), "{errors}");
 }

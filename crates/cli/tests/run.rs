@@ -7,35 +7,35 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::common::{
-    self, Member, assert_fails, errors, json, members_of, output, plurix, wait_for,
+    self, Member, assert_fails, json, members_of, output, plurix, stderr_text, wait_for,
     wait_for_members, wait_until,
 };
 
 /// A picture that takes a moment: many tiles, so that a death always comes in the middle.
-fn raytrace(out: &Path, more: &str) -> Value {
+fn raytrace(out: &Path, extra_args: &str) -> Value {
     let out = out.display();
     json(&format!(
         "run raytrace --size 2 --width 160 --height 160 --samples 2 --tile 8 --out {out} --json \
-         --timeout 60s {more}"
+         --timeout 60s {extra_args}"
     ))
 }
 
-fn deaths(summary: &Value) -> usize {
+fn failure_count(summary: &Value) -> usize {
     summary["deaths"].as_array().map_or(0, Vec::len)
 }
 
 #[test]
-fn bank_keeps_its_sum_whatever_dies() {
+fn bank_preserves_total_despite_kills() {
     let summary = json(
         "run bank --stations 3 --transfers 1500 --json --timeout 60s \
          --kill 1@0s --kill server@20ms --kill 3@40ms --kill 2@60ms",
     );
     assert_eq!(summary["verified"], true);
-    assert!(deaths(&summary) >= 1, "{summary}");
+    assert!(failure_count(&summary) >= 1, "{summary}");
 }
 
 #[test]
-fn who_lives_does_not_compute_again_what_it_has_logged() {
+fn message_logging_spares_survivors_from_recomputing() {
     for model in ["weak", "sequential"] {
         let summary = json(&format!(
             "run jacobi --side 300 --iterations 4000 --stations 3 --model {model} --logging --every 300ms --json --timeout 60s \
@@ -43,17 +43,17 @@ fn who_lives_does_not_compute_again_what_it_has_logged() {
         ));
         assert_eq!(summary["verified"], true, "{summary}");
         let kept = summary["facts"]["phases kept"].as_u64();
-        assert!(deaths(&summary) == 0 || kept > Some(0), "{summary}");
+        assert!(failure_count(&summary) == 0 || kept > Some(0), "{summary}");
     }
 }
 
 #[test]
-fn a_heap_whose_commits_stay_with_their_stations_goes_back_and_ends_right() {
+fn invalidate_mode_rolls_back_and_finishes_correctly() {
     let dir = tempfile::tempdir().unwrap();
     let heap = dir.path().join("heap");
-    let run = |how: &str| {
+    let run = |extra_args: &str| {
         json(&format!(
-            "run bank --stations 2 --transfers 1000 --coherence invalidate --every 50ms --json --timeout 60s {how}"
+            "run bank --stations 2 --transfers 1000 --coherence invalidate --every 50ms --json --timeout 60s {extra_args}"
         ))
     };
     let independent = run("--station-checkpoints independent --kill 1@100ms");
@@ -63,12 +63,15 @@ fn a_heap_whose_commits_stay_with_their_stations_goes_back_and_ends_right() {
         heap.display()
     ));
     assert_eq!(summary["verified"], true);
-    assert!(deaths(&summary) >= 1, "{summary}");
+    assert!(failure_count(&summary) >= 1, "{summary}");
     // The end was in order, so all is there.
-    let taken = json(&format!("checkpoint list --json --dir {}", heap.display()));
-    let taken = taken.as_array().unwrap();
-    let snooped = taken.iter().map(|it| it["snooped_percent"].as_u64());
-    assert!(snooped.flatten().all(|share| share <= 100), "{taken:?}");
+    let checkpoints = json(&format!("checkpoint list --json --dir {}", heap.display()));
+    let checkpoints = checkpoints.as_array().unwrap();
+    let snooped = checkpoints.iter().map(|it| it["snooped_percent"].as_u64());
+    assert!(
+        snooped.flatten().all(|share| share <= 100),
+        "{checkpoints:?}"
+    );
     let again = json(&format!(
         "run bank --stations 2 --transfers 1000 --json --dir {}",
         heap.display()
@@ -88,11 +91,14 @@ fn a_heap_whose_commits_stay_with_their_stations_goes_back_and_ends_right() {
 }
 
 #[test]
-fn a_picture_is_the_same_whatever_dies() {
+fn raytrace_output_is_identical_despite_kills() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
-    let alone = raytrace(&path("alone.png"), "--stations 1");
-    assert_eq!((deaths(&alone), alone.get("verified")), (0, None));
+    let reference = raytrace(&path("alone.png"), "--stations 1");
+    assert_eq!(
+        (failure_count(&reference), reference.get("verified")),
+        (0, None)
+    );
     let expected = fs::read(path("alone.png")).unwrap();
     for (name, kills) in [
         ("station", "--stations 3 --kill 2@0s --kill 3@30ms"),
@@ -103,7 +109,7 @@ fn a_picture_is_the_same_whatever_dies() {
         ),
     ] {
         let summary = raytrace(&path(name), kills);
-        assert!(deaths(&summary) >= 1, "{name}: {summary}");
+        assert!(failure_count(&summary) >= 1, "{name}: {summary}");
         assert!(
             fs::read(path(name)).unwrap() == expected,
             "{name}: another picture"
@@ -112,12 +118,12 @@ fn a_picture_is_the_same_whatever_dies() {
 }
 
 #[test]
-fn wordcount_counts_as_the_shell_does() {
+fn wordcount_matches_shell_pipeline() {
     let dir = tempfile::tempdir().unwrap();
     let words: Vec<_> = (0..20_000u32)
         .map(|n| format!("word{}", n * n % 977))
         .collect();
-    let text = common::file(dir.path(), "text", words.join(" ").as_bytes());
+    let text = common::write_file(dir.path(), "text", words.join(" ").as_bytes());
     let (text, out) = (text.display(), dir.path().join("counts"));
     let summary = json(&format!(
         "run wordcount {text} --chunk-bytes 4096 --out {} --stations 2 --kill 1@0s --json",
@@ -133,21 +139,21 @@ fn wordcount_counts_as_the_shell_does() {
 }
 
 #[test]
-fn who_is_killed_comes_back_under_the_same_number() {
+fn killed_station_restarts_with_same_number() {
     let summary = json("run bank --stations 2 --transfers 3000 --json --kill 2@0s --timeout 60s");
-    let death = &summary["deaths"][0];
-    assert_eq!(death["who"], "station 2");
+    let failure = &summary["deaths"][0];
+    assert_eq!(failure["who"], "station 2");
     assert_eq!(summary["restarts"]["stations"], serde_json::json!([0, 1]));
-    assert!(death["back_after_ms"].as_f64().unwrap() > 0.0);
+    assert!(failure["back_after_ms"].as_f64().unwrap() > 0.0);
     assert!(summary["recovery"]["max_ms"].as_f64().unwrap() > 0.0);
 }
 
 #[test]
-fn a_kill_that_comes_too_late_is_told() {
+fn kill_scheduled_after_end_is_reported_as_missed() {
     let summary = json("run bank --stations 1 --transfers 10 --json --kill 1@59min");
     assert_eq!(
         (
-            deaths(&summary),
+            failure_count(&summary),
             summary["kills_missed"].as_array().unwrap().len()
         ),
         (0, 1)
@@ -155,7 +161,7 @@ fn a_kill_that_comes_too_late_is_told() {
 }
 
 #[test]
-fn wrong_usage_is_named() {
+fn usage_errors_are_reported() {
     assert_fails(
         &output("run fly"),
         2,
@@ -173,21 +179,21 @@ fn wrong_usage_is_named() {
 }
 
 #[test]
-fn a_run_that_takes_too_long_is_given_up() {
-    let given_up = output("run bank --transfers 1000000000 --timeout 300ms");
-    assert_fails(&given_up, 1, &["300.0 ms"]);
+fn run_fails_after_timeout() {
+    let timed_out = output("run bank --transfers 1000000000 --timeout 300ms");
+    assert_fails(&timed_out, 1, &["300.0 ms"]);
 }
 
 #[test]
-fn a_page_server_that_cannot_start_ends_the_run() {
+fn page_server_startup_failure_ends_run() {
     let dir = tempfile::tempdir().unwrap();
-    let dir = common::file(dir.path(), "file", b"no directory");
+    let dir = common::write_file(dir.path(), "file", b"no directory");
     let failed = output(&format!("run bank --dir {}", dir.display()));
     assert_fails(&failed, 1, &["not a directory"]);
 }
 
 #[test]
-fn a_station_that_always_dies_ends_the_run() {
+fn repeatedly_failing_station_ends_run() {
     let secret = tempfile::NamedTempFile::new().unwrap();
     fs::write(secret.path(), "0123456789abcdef0123456789abcdef").unwrap();
     let path = secret.path().display();
@@ -207,7 +213,7 @@ fn a_station_that_always_dies_ends_the_run() {
         .0;
     // One that had not read it yet has ended by itself.
     let _ = rustix::process::kill_process(station, Signal::KILL);
-    let (code, errors) = run.end();
+    let (code, errors) = run.wait();
     assert_eq!(code, Some(1), "{errors}");
     let last = errors.lines().last().unwrap();
     assert!(
@@ -217,14 +223,14 @@ fn a_station_that_always_dies_ends_the_run() {
 }
 
 #[test]
-fn an_interrupted_run_leaves_nothing_and_can_be_continued() {
+fn interrupted_run_leaves_no_processes_and_can_resume() {
     let temporary = tempfile::tempdir().unwrap();
     let heap = temporary.path().join("heap");
     let line = format!("run bank --transfers 3000 --dir {}", heap.display());
     let run = Member::start(&line);
     wait_for_members(run.pid(), 3);
     let pid = run.pid();
-    let (code, errors) = run.end_by(Signal::INT);
+    let (code, errors) = run.stop_with(Signal::INT);
     assert_eq!(code, Some(130), "{errors}");
     assert_eq!(members_of(pid), []);
     let first = json(&format!("{line} --json"));
@@ -237,7 +243,7 @@ fn an_interrupted_run_leaves_nothing_and_can_be_continued() {
 }
 
 #[test]
-fn an_interrupted_run_removes_its_temporary_directory() {
+fn interrupted_run_removes_temporary_directory() {
     let temporary = tempfile::tempdir().unwrap();
     let mut command = plurix("run bank --transfers 1000000000 --quiet");
     let mut run = command.env("TMPDIR", temporary.path()).spawn().unwrap();
@@ -249,9 +255,9 @@ fn an_interrupted_run_removes_its_temporary_directory() {
 }
 
 #[test]
-fn what_a_killed_run_has_left_is_removed_by_the_next_and_living_ones_are_spared() {
+fn next_run_removes_only_stale_temporary_directories() {
     let temporary = tempfile::tempdir().unwrap();
-    let left = || fs::read_dir(temporary.path()).unwrap().count();
+    let count_dirs = || fs::read_dir(temporary.path()).unwrap().count();
     let command = |transfers: u64| {
         let mut command = plurix(&format!("run bank --stations 1 --transfers {transfers}"));
         command.env("TMPDIR", temporary.path());
@@ -262,22 +268,22 @@ fn what_a_killed_run_has_left_is_removed_by_the_next_and_living_ones_are_spared(
         wait_for_members(run.pid(), 2);
         run
     };
-    let (living, killed) = (begin(), begin());
+    let (running_job, killed) = (begin(), begin());
     let pid = killed.pid();
-    killed.end_by(Signal::KILL);
+    killed.stop_with(Signal::KILL);
     wait_for_members(pid, 0);
-    assert_eq!(left(), 2);
+    assert_eq!(count_dirs(), 2);
     // The kernel may still be closing the files of the last of them.
     wait_until("the removal", || {
         assert!(command(10).output().unwrap().status.success());
-        left() == 1
+        count_dirs() == 1
     });
-    assert_eq!(living.end_by(Signal::INT).0, Some(130));
-    assert_eq!(left(), 0);
+    assert_eq!(running_job.stop_with(Signal::INT).0, Some(130));
+    assert_eq!(count_dirs(), 0);
 }
 
 #[test]
-fn the_members_end_with_a_supervisor_that_is_killed() {
+fn members_exit_when_supervisor_is_killed() {
     let temporary = tempfile::tempdir().unwrap();
     let heap = temporary.path().join("heap");
     let run = Member::start(&format!(
@@ -286,14 +292,14 @@ fn the_members_end_with_a_supervisor_that_is_killed() {
     ));
     wait_for_members(run.pid(), 3);
     let pid = run.pid();
-    run.end_by(Signal::KILL);
+    run.stop_with(Signal::KILL);
     wait_for_members(pid, 0);
     let line = format!("run bank --transfers 3000 --dir {} --json", heap.display());
     assert_eq!(json(&line)["verified"], true);
 }
 
 #[test]
-fn a_reader_that_goes_away_disturbs_nothing() {
+fn closed_output_pipes_do_not_fail_run() {
     let mut run = plurix("run bank --transfers 10 --json")
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -301,6 +307,6 @@ fn a_reader_that_goes_away_disturbs_nothing() {
         .unwrap();
     drop((run.stdout.take(), run.stderr.take()));
     assert!(run.wait().unwrap().success());
-    let helped = plurix("run --help").output().unwrap();
-    assert!(helped.status.success() && errors(&helped).is_empty());
+    let help = plurix("run --help").output().unwrap();
+    assert!(help.status.success() && stderr_text(&help).is_empty());
 }

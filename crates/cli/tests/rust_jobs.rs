@@ -7,7 +7,7 @@ use std::env::var;
 use std::path::Path;
 use std::process::Command;
 
-use plurix::team::{self, Consistency, Program, Region, RegionOptions, Setup, Turn, Worker};
+use plurix::team::{self, Consistency, Phase, Program, Region, RegionOptions, Setup, Worker};
 use rustix::process::{Signal, getpid, getppid, kill_process};
 
 const WORKERS: u64 = 3;
@@ -67,20 +67,20 @@ impl Program for Count {
         worker: &mut Worker<'_>,
         [values, steps]: &Self::Data,
         phase: u64,
-    ) -> plurix::Result<Turn<usize>> {
+    ) -> plurix::Result<Phase<usize>> {
         let index = worker.index();
         println!("job: phase {phase} worker {index}");
-        fault(&format!("phase{phase}-worker{index}")).map_err(|why| worker.abort(why))?;
+        fault(&format!("phase{phase}-worker{index}")).map_err(|reason| worker.abort(reason))?;
         worker.atomically(0, |worker| {
             worker.write(*steps, 0..1)?[0] += 1;
             Ok(())
         })?;
         if phase == self.phases {
-            return Ok(Turn::Done(worker.count()));
+            return Ok(Phase::Done(worker.count()));
         }
-        let mut part = worker.write(*values, worker.part(values.len()))?;
-        part.iter_mut().for_each(|value| *value += 1);
-        Ok(Turn::Next)
+        let mut chunk = worker.write(*values, worker.chunk(values.len()))?;
+        chunk.iter_mut().for_each(|value| *value += 1);
+        Ok(Phase::Continue)
     }
 }
 
@@ -155,8 +155,8 @@ fn run(options: &str, phases: &str, faults: &str) -> Run {
         .split(' ')
         .filter(|it| it.starts_with(['k', 'h', 's']))
     {
-        let has_struck = dir.path().join(format!("{entry}.done")).exists();
-        assert!(has_struck, "{entry}: {}", run.stderr);
+        let was_injected = dir.path().join(format!("{entry}.done")).exists();
+        assert!(was_injected, "{entry}: {}", run.stderr);
     }
     run
 }
@@ -205,7 +205,7 @@ fn output_is_forwarded_once_whenever_a_process_or_its_host_fails() {
 }
 
 #[test]
-fn a_process_that_stops_silently_is_replaced() {
+fn stopped_process_is_replaced() {
     assert_complete(run("--apart", "3", "stop@phase2-worker1 stop@end"), 3);
 }
 

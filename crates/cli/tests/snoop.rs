@@ -9,76 +9,85 @@
 //! ```
 use std::time::Duration;
 
-use plurix::team::LineOptions;
+use plurix::team::CheckpointPolicy;
 use plurix_apps::AppCommand;
-use plurix_apps::team::{OnTeam, Places, TeamArguments};
+use plurix_apps::team::{Placement, TeamAppArgs, TeamArguments};
 use plurix_apps::water::WaterOptions;
 use serde_json::Value;
 
 use crate::common::namespace::{Kind, Namespace};
-use crate::common::program::Program;
-use crate::common::{Member, assert_fails, file, json, output};
+use crate::common::workload::Workload;
+use crate::common::{Member, assert_fails, json, output, write_file};
 
 #[test]
-fn what_passes_between_stations_is_not_sent_again_for_a_line() {
+fn snooped_pages_are_not_uploaded_for_checkpoints() {
     let line = "run water --molecules 500 --steps 12 --json --timeout 60s --stations 3";
     let expected = json(&format!("{line} --checkpoint none"));
-    for more in ["", "--kill 2@200ms", "--kill 1@250ms --kill server@150ms"] {
-        let run = json(&format!("{line} --every 20ms --snoop multicast {more}"));
-        assert_eq!(run["verified"], true, "{more}: {run}");
+    for extra_args in ["", "--kill 2@200ms", "--kill 1@250ms --kill server@150ms"] {
+        let run = json(&format!(
+            "{line} --every 20ms --snoop multicast {extra_args}"
+        ));
+        assert_eq!(run["verified"], true, "{extra_args}: {run}");
         let facts = &run["facts"];
-        assert_eq!(facts["checksum"], expected["facts"]["checksum"], "{more}");
+        assert_eq!(
+            facts["checksum"], expected["facts"]["checksum"],
+            "{extra_args}"
+        );
         let [snooped, all] = ["snooped", "pages in lines"].map(|fact| facts[fact].as_u64());
-        assert!(snooped <= all, "{more}: {run}");
-        assert!(snooped > Some(0) || !more.is_empty(), "{run}");
+        assert!(snooped <= all, "{extra_args}: {run}");
+        assert!(snooped > Some(0) || !extra_args.is_empty(), "{run}");
     }
 }
 
 #[test]
-fn pages_that_are_protected_are_not_sent_in_plain() {
+fn insecure_or_invalid_snoop_options_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let secret = file(dir.path(), "secret", b"a secret of sixteen bytes or more\n");
+    let secret = write_file(dir.path(), "secret", b"a secret of sixteen bytes or more\n");
     let server = format!("page-server --dir {}/heap", dir.path().display());
     let secret = format!("--secret-file {}", secret.display());
     let refused = output(&format!("{server} --snoop multicast {secret}"));
     assert_fails(&refused, 2, &["--snoop", "secret", "--insecure-plain"]);
-    for how in ["multicast=10.0.0.1:7000", "capture=", "loudly"] {
-        assert_fails(&output(&format!("{server} --snoop {how}")), 2, &["--snoop"]);
+    for mode in ["multicast=10.0.0.1:7000", "capture=", "loudly"] {
+        assert_fails(
+            &output(&format!("{server} --snoop {mode}")),
+            2,
+            &["--snoop"],
+        );
     }
-    let nowhere = output(&format!("{server} --snoop capture=nowhere0"));
-    assert_fails(&nowhere, 1, &["nowhere0"]);
+    let unknown_device = output(&format!("{server} --snoop capture=nowhere0"));
+    assert_fails(&unknown_device, 1, &["nowhere0"]);
 }
 
 #[test]
-fn pages_are_taken_from_the_wire_between_machines() {
+fn capture_snoops_pages_between_hosts() {
     let Some(server) = Namespace::new(Kind::Network) else {
         return;
     };
-    let (Some(first), Some(second)) = (server.joined(1), server.joined(2)) else {
+    let (Some(first), Some(second)) = (server.add_node(1), server.add_node(2)) else {
         return;
     };
-    server.does("ip", "link set lo up");
-    server.does("ip", "link add br0 type bridge");
+    server.run("ip", "link set lo up");
+    server.run("ip", "link add br0 type bridge");
     for (link, station) in [("to1", &first), ("to2", &second)] {
-        server.does("ip", &format!("link set {link} master br0"));
+        server.run("ip", &format!("link set {link} master br0"));
         let last = if link == "to1" { 2 } else { 3 };
-        station.does("ip", &format!("addr add 10.78.0.{last}/24 dev uplink"));
+        station.run("ip", &format!("addr add 10.78.0.{last}/24 dev uplink"));
     }
-    server.does("ip", "addr add 10.78.0.1/24 dev br0");
-    server.does("ip", "link set br0 up");
+    server.run("ip", "addr add 10.78.0.1/24 dev br0");
+    server.run("ip", "link set br0 up");
 
     let dir = tempfile::tempdir().unwrap();
-    let secret = file(dir.path(), "secret", b"a secret of sixteen bytes or more\n");
-    let shown = format!("--insecure-plain --secret-file {}", secret.display());
+    let secret = write_file(dir.path(), "secret", b"a secret of sixteen bytes or more\n");
+    let credentials = format!("--insecure-plain --secret-file {}", secret.display());
     let dir = dir.path().display();
     let address = format!("unix:{dir}/socket");
-    let (_server, _) = Member::ready_of(server.plurix(&format!(
-        "page-server --dir {dir}/heap --listen 10.78.0.1:7700 --listen {address} {shown} --every 20ms --keep 1000 \
+    let (_server, _) = Member::spawn_ready(server.plurix(&format!(
+        "page-server --dir {dir}/heap --listen 10.78.0.1:7700 --listen {address} {credentials} --every 20ms --keep 1000 \
          --snoop capture=br0"
     )));
-    let join = format!("station --join 10.78.0.1:7700 {shown}");
-    let _stations = [first, second].map(|host| (Member::ready_of(host.plurix(&join)), host));
-    let program = AppCommand::Water(OnTeam {
+    let join = format!("station --join 10.78.0.1:7700 {credentials}");
+    let _stations = [first, second].map(|host| (Member::spawn_ready(host.plurix(&join)), host));
+    let command = AppCommand::Water(TeamAppArgs {
         program: WaterOptions {
             molecules: 500,
             steps: 12,
@@ -86,13 +95,26 @@ fn pages_are_taken_from_the_wire_between_machines() {
         },
         team: TeamArguments::default(),
     });
-    let places = Places {
-        lines: Some(LineOptions::every(Duration::from_millis(20))),
-        ..Places::new(2)
+    let placement = Placement {
+        checkpoints: Some(CheckpointPolicy::every(Duration::from_millis(20))),
+        ..Placement::new(2)
     };
-    Program::begin(program.into_app(places).unwrap(), &address, Some(&secret)).ends();
-    let taken = json(&format!("checkpoint list --json --dir {dir}/heap"));
-    let share = |it: &Value| it["snooped_percent"].as_u64();
-    let shares: Vec<_> = taken.as_array().unwrap().iter().filter_map(share).collect();
-    assert!(shares.iter().any(|share| *share > 0), "{shares:?}: {taken}");
+    Workload::start(
+        command.into_app(placement).unwrap(),
+        &address,
+        Some(&secret),
+    )
+    .finish();
+    let checkpoints = json(&format!("checkpoint list --json --dir {dir}/heap"));
+    let percent = |it: &Value| it["snooped_percent"].as_u64();
+    let percents: Vec<_> = checkpoints
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter_map(percent)
+        .collect();
+    assert!(
+        percents.iter().any(|percent| *percent > 0),
+        "{percents:?}: {checkpoints}"
+    );
 }

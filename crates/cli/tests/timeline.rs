@@ -32,7 +32,7 @@ fn count(events: &[Value], phase: &str, name: &str) -> usize {
 }
 
 #[test]
-fn a_trace_shows_lives_deaths_terms_and_replays() {
+fn trace_shows_incarnations_failures_terms_and_replays() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("run.json");
     let summary = json(&format!(
@@ -60,7 +60,7 @@ fn a_trace_shows_lives_deaths_terms_and_replays() {
 }
 
 #[test]
-fn a_page_and_a_picture_are_whole() {
+fn svg_and_html_timelines_are_complete() {
     let dir = tempfile::tempdir().unwrap();
     for (name, end) in [("run.svg", "</svg>\n"), ("run.html", "</html>\n")] {
         let file = dir.path().join(name);
@@ -79,7 +79,7 @@ fn a_page_and_a_picture_are_whole() {
 }
 
 #[test]
-fn a_run_that_fails_or_is_interrupted_leaves_its_timeline() {
+fn failed_or_interrupted_run_writes_timeline() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("failed.json");
     let line = format!(
@@ -96,30 +96,30 @@ fn a_run_that_fails_or_is_interrupted_leaves_its_timeline() {
     ));
     wait_for_members(run.pid(), 3);
     std::thread::sleep(std::time::Duration::from_millis(500));
-    let (code, errors) = run.end_by(Signal::INT);
+    let (code, errors) = run.stop_with(Signal::INT);
     assert_eq!(code, Some(130), "{errors}");
     assert!(errors.contains("a strike each 100.0 ms"), "{errors}");
     assert!(count(&events(&file), "i", "kill") > 0);
 }
 
 #[test]
-fn a_member_keeps_a_timeline_of_its_own() {
+fn page_server_and_station_write_own_timelines() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name);
     let (server, station) = (file("server.json"), file("station.json"));
-    let more = format!("--timeline {}", server.display());
-    let (page_server, address) = Member::server(&file("heap"), &more);
+    let options = format!("--timeline {}", server.display());
+    let (page_server, address) = Member::server(&file("heap"), &options);
     let line = format!("station --join {address} --timeline {}", station.display());
-    let (member, _) = Member::ready(&line);
+    let (member, _) = Member::start_ready(&line);
     for member in [member, page_server] {
-        let (code, errors) = member.end_by(Signal::TERM);
+        let (code, errors) = member.stop_with(Signal::TERM);
         assert_eq!(code, Some(0), "{errors}");
     }
-    let of_server = events(&server);
+    let server_events = events(&server);
     assert_eq!(
         (
-            count(&of_server, "X", "term 1"),
-            count(&of_server, "X", "replay")
+            count(&server_events, "X", "term 1"),
+            count(&server_events, "X", "replay")
         ),
         (1, 1)
     );
@@ -127,7 +127,7 @@ fn a_member_keeps_a_timeline_of_its_own() {
 }
 
 #[test]
-fn a_timeline_that_cannot_be_is_refused_before_the_work() {
+fn invalid_timeline_path_is_rejected_up_front() {
     for command in [
         "run bank",
         "page-server --dir heap",

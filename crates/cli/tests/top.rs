@@ -9,12 +9,12 @@ fn totals(overview: &Value) -> Option<Vec<Value>> {
     let stations = overview["teams"][0]["stations"].as_array()?.iter();
     let totals = stations.map(|station| station["total"].clone());
     let totals: Vec<_> = totals.collect();
-    let are_there = !totals.is_empty() && totals.iter().all(Value::is_object);
-    are_there.then_some(totals)
+    let all_reported = !totals.is_empty() && totals.iter().all(Value::is_object);
+    all_reported.then_some(totals)
 }
 
 #[test]
-fn what_a_team_does_is_seen_to_grow() {
+fn running_team_counters_increase() {
     let dir = tempfile::tempdir().unwrap();
     let heap = dir.path().join("heap");
     let heap = heap.display();
@@ -23,13 +23,13 @@ fn what_a_team_does_is_seen_to_grow() {
         "run jacobi --side 300 --iterations 100000000 --stations 2 --workers 2 --no-verify --dir {heap}"
     );
     let run = Member::start(&line);
-    let look = || {
+    let poll = || {
         let output = output(&format!("top unix:{heap}/socket --once --json"));
         // At first there is nobody to ask.
         let overview: Value = serde_json::from_slice(&output.stdout).ok()?;
         Some((totals(&overview)?, overview))
     };
-    let (first, overview) = wait_for("what stations tell", look);
+    let (first, overview) = wait_for("what stations tell", poll);
     let team = &overview["teams"][0];
     assert_eq!(team["name"], "jacobi", "{overview}");
     assert_eq!(team["state"], "runs", "{overview}");
@@ -48,7 +48,7 @@ fn what_a_team_does_is_seen_to_grow() {
         "phases", "faults", "fetches", "pages", "notices", "messages", "bytes",
     ] {
         wait_for(field, || {
-            let (later, _) = look()?;
+            let (later, _) = poll()?;
             (sum(&later, field) > sum(&first, field)).then_some(())
         });
     }
@@ -61,15 +61,18 @@ fn what_a_team_does_is_seen_to_grow() {
 }
 
 #[test]
-fn stations_are_seen_with_what_only_they_know() {
+fn station_local_statistics_are_shown() {
     let dir = tempfile::tempdir().unwrap();
     let (_server, address) = Member::server(&dir.path().join("heap"), "");
-    let (_station, _) = Member::ready(&format!("station --join {address}"));
+    let (_station, _) = Member::start_ready(&format!("station --join {address}"));
     let overview = wait_for("what a station tells", || {
         let overview = json(&format!("top {address} --once --json"));
-        let told = |station: &Value| station["attempts"].as_u64() > Some(0);
+        let has_reported = |station: &Value| station["attempts"].as_u64() > Some(0);
         let stations = overview["stations"].as_array()?;
-        stations.iter().any(told).then_some(overview.clone())
+        stations
+            .iter()
+            .any(has_reported)
+            .then_some(overview.clone())
     });
     let stations = overview["stations"].as_array().unwrap();
     let station = stations.iter().find(|s| s["observer"] == false).unwrap();
@@ -87,12 +90,12 @@ fn stations_are_seen_with_what_only_they_know() {
     assert!(table.starts_with("heap: 1 stations"), "{table}");
     assert!(table.contains("works"), "{table}");
     let status = json(&format!("status --join {address} --json"));
-    let told = &status["stations"][0]["numbers"];
-    assert!(told["miss_latency"]["p50_us"].is_f64(), "{status}");
+    let stats = &status["stations"][0]["numbers"];
+    assert!(stats["miss_latency"]["p50_us"].is_f64(), "{status}");
 }
 
 #[test]
-fn a_team_that_has_ended_is_said_to_have() {
+fn finished_team_is_shown_as_ended() {
     let dir = tempfile::tempdir().unwrap();
     let heap = dir.path().join("heap");
     let line = format!(
@@ -116,24 +119,24 @@ fn a_team_that_has_ended_is_said_to_have() {
 }
 
 #[test]
-fn a_heap_without_teams_says_so_until_its_page_server_ends() {
+fn top_without_teams_runs_until_page_server_exits() {
     let dir = tempfile::tempdir().unwrap();
     let (_server, address) = Member::server(&dir.path().join("heap"), "");
-    let said = text(&format!("top --join {address} --once"));
-    assert!(said.contains("no team"), "{said}");
+    let printed = text(&format!("top --join {address} --once"));
+    assert!(printed.contains("no team"), "{printed}");
 
     let watch = format!("top {address} --every 250ms");
-    let (interrupted, first) = Member::ready(&watch);
+    let (interrupted, first) = Member::start_ready(&watch);
     assert_eq!(first["teams"].as_array().map(Vec::len), Some(0), "{first}");
-    assert_eq!(interrupted.end_by(Signal::INT).0, Some(130));
+    assert_eq!(interrupted.stop_with(Signal::INT).0, Some(130));
 
-    let (watching, _) = Member::ready(&watch);
+    let (watching, _) = Member::start_ready(&watch);
     assert!(
         output(&format!("shutdown --join {address}"))
             .status
             .success()
     );
-    let (code, errors) = watching.end();
+    let (code, errors) = watching.wait();
     assert_eq!(code, Some(0), "{errors}");
     assert_fails(
         &output(&format!("top {address}")),
@@ -143,7 +146,7 @@ fn a_heap_without_teams_says_so_until_its_page_server_ends() {
 }
 
 #[test]
-fn nobody_who_reads_is_a_reason_to_end() {
+fn top_exits_when_stdout_is_closed() {
     let dir = tempfile::tempdir().unwrap();
     let (_server, address) = Member::server(&dir.path().join("heap"), "");
     let mut command = plurix(&format!("top {address} --every 250ms"));

@@ -7,7 +7,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::cell::{Cell, Faults};
+use crate::configuration::{Configuration, Faults};
 use crate::plan::Program;
 
 /// Why outcomes cannot be kept.
@@ -22,7 +22,7 @@ pub enum JournalError {
     Malformed(usize),
     /// For a spreadsheet.
     #[error("the table cannot be written: {0}")]
-    Table(#[from] csv::Error),
+    Csv(#[from] csv::Error),
     /// For a notebook.
     #[cfg(feature = "parquet")]
     #[error("the table for notebooks cannot be written: {0}")]
@@ -37,8 +37,8 @@ pub struct Outcome {
     pub study: String,
     /// In which round, from 0.
     pub round: u32,
-    /// The name of its [`Cell`].
-    pub cell: String,
+    /// The name of its [`Configuration`].
+    pub configuration: String,
     /// The program,
     pub program: String,
     /// with these arguments.
@@ -48,19 +48,19 @@ pub struct Outcome {
     /// How many stations there were.
     pub stations: u32,
     /// What a page fault fetched; zero if the program has said that.
-    pub unit_kib: u32,
+    pub block_size_kib: u32,
     /// How checkpoints were taken, or `none`,
     pub strategy: String,
     /// and how often, as the plan says it
-    pub every: String,
+    pub interval: String,
     /// and as a number, if that is a time.
-    pub every_s: f64,
+    pub interval_s: f64,
     /// Whether stations were killed,
-    pub is_disturbed: bool,
+    pub has_failures: bool,
     /// one in each period of this length, unless it was one alone.
-    pub between_deaths_s: f64,
+    pub failure_period_s: f64,
     /// How many died.
-    pub deaths: u64,
+    pub failures: u64,
     /// From the end of its setup to its result.
     pub work_s: f64,
     /// Bytes that stations sent to each other and to the page server for the team.
@@ -72,7 +72,7 @@ pub struct Outcome {
     /// What the page server wrote for its checkpoints.
     pub checkpoint_bytes: u64,
     /// Pages in recovery lines,
-    pub line_pages: u64,
+    pub checkpoint_pages: u64,
     /// and those of them that the page server had heard pass.
     pub snooped_pages: u64,
     /// The most resident memory that the process of any station had,
@@ -82,39 +82,46 @@ pub struct Outcome {
     /// From a death to the successor being a member.
     pub recovery_ms: f64,
     /// How often somebody went back to a recovery line, or ran something again.
-    pub repeated: u64,
+    pub retries: u64,
     /// Of what the program has found, if it tells one.
     pub checksum: String,
     /// Why it does not count: it failed, or found something else than the program must.
-    pub failure: Option<String>,
+    pub error: Option<String>,
     /// To run it again.
     pub command: String,
 }
 
 /// The strategy of a run without checkpoints.
-pub(crate) const NONE: &str = "none";
+pub(crate) const NO_CHECKPOINTS: &str = "none";
 
 impl Outcome {
     /// Of a run that is about to be made with these arguments, and has checkpoints each so many seconds.
     #[must_use]
-    pub fn new(round: u32, cell: &Cell, every_s: f64, arguments: &[String]) -> Self {
-        let checkpoints = cell.checkpoints.as_ref();
+    pub fn new(
+        round: u32,
+        configuration: &Configuration,
+        interval_s: f64,
+        arguments: &[String],
+    ) -> Self {
+        let checkpoints = configuration.checkpoints.as_ref();
         Self {
-            study: cell.study.clone(),
+            study: configuration.study.clone(),
             round,
-            cell: cell.name(),
-            program: cell.program.name.clone(),
-            arguments: cell.program.arguments.clone(),
-            model: cell.model.clone(),
-            stations: cell.stations,
-            unit_kib: cell.unit_kib.unwrap_or(0),
-            strategy: checkpoints.map_or(NONE, |it| &it.strategy).to_owned(),
-            every: checkpoints.map_or("", |it| &it.every).to_owned(),
-            every_s,
-            is_disturbed: cell.faults != Faults::None,
-            between_deaths_s: match cell.faults {
-                Faults::Each(seconds) => seconds,
-                Faults::None | Faults::One => 0.0,
+            configuration: configuration.name(),
+            program: configuration.program.name.clone(),
+            arguments: configuration.program.arguments.clone(),
+            model: configuration.model.clone(),
+            stations: configuration.stations,
+            block_size_kib: configuration.block_size_kib.unwrap_or(0),
+            strategy: checkpoints
+                .map_or(NO_CHECKPOINTS, |it| &it.strategy)
+                .to_owned(),
+            interval: checkpoints.map_or("", |it| &it.interval).to_owned(),
+            interval_s,
+            has_failures: configuration.faults != Faults::None,
+            failure_period_s: match configuration.faults {
+                Faults::Periodic(seconds) => seconds,
+                Faults::None | Faults::Single => 0.0,
             },
             command: format!("plurix {}", arguments.join(" ")),
             ..Self::default()
@@ -123,41 +130,41 @@ impl Outcome {
 
     /// The run has printed `result`, or failed. If a checksum is `expected`, it must have found that.
     #[must_use]
-    pub fn with(mut self, result: Result<Value, String>, expected: Option<&str>) -> Self {
+    pub fn with_result(mut self, result: Result<Value, String>, expected: Option<&str>) -> Self {
         let result = match result {
             Ok(result) => result,
-            Err(why) => {
-                self.failure = Some(why);
+            Err(message) => {
+                self.error = Some(message);
                 return self;
             }
         };
         let number = |group: &str, name: &str| result[group][name].as_u64().unwrap_or(0);
         let fact = |name| number("facts", name);
-        self.deaths = result["deaths"].as_array().map_or(0, Vec::len) as u64;
+        self.failures = result["deaths"].as_array().map_or(0, Vec::len) as u64;
         self.work_s = result["work_s"].as_f64().unwrap_or(0.0);
         (self.bytes_sent, self.messages) = (fact("bytes"), fact("messages"));
         self.checkpoints_taken = match fact("recovery lines") {
             0 => number("checkpoints", "taken"),
-            lines => lines,
+            taken => taken,
         };
         self.checkpoint_bytes = number("checkpoints", "bytes_written");
-        (self.line_pages, self.snooped_pages) = (fact("pages in lines"), fact("snooped"));
+        (self.checkpoint_pages, self.snooped_pages) = (fact("pages in lines"), fact("snooped"));
         self.station_memory_bytes = number("memory", "station_bytes");
         self.server_memory_bytes = number("memory", "server_bytes");
         self.recovery_ms = result["recovery"]["p50_ms"].as_f64().unwrap_or(0.0);
-        self.repeated = fact("team restarts") + fact("run again");
+        self.retries = fact("team restarts") + fact("run again");
         self.checksum = result["facts"]["checksum"]
             .as_str()
             .unwrap_or("")
             .to_owned();
-        let is_right = match expected {
+        let is_correct = match expected {
             // The run has skipped its own check.
             Some(checksum) => result["verified"] != false && checksum == self.checksum,
             None => result["verified"] == true,
         };
-        self.failure = match is_right {
+        self.error = match is_correct {
             false => Some("it found something else than it must".to_owned()),
-            true if self.is_disturbed && self.deaths == 0 => {
+            true if self.has_failures && self.failures == 0 => {
                 Some("it was over before the station was to die".to_owned())
             }
             true => None,
@@ -184,16 +191,16 @@ impl Journal {
             .append(true)
             .create(true)
             .open(path)?;
-        let (mut outcomes, mut whole) = (Vec::new(), 0);
+        let (mut outcomes, mut valid_bytes) = (Vec::new(), 0);
         let mut lines = BufReader::new(&file);
         let mut line = String::new();
         while lines.read_line(&mut line)? > 0 && line.ends_with('\n') {
             let outcome = serde_json::from_str(&line);
             outcomes.push(outcome.map_err(|_| JournalError::Malformed(outcomes.len() + 1))?);
-            whole += line.len() as u64;
+            valid_bytes += line.len() as u64;
             line.clear();
         }
-        file.set_len(whole)?;
+        file.set_len(valid_bytes)?;
         file.flush()?;
         Ok(Self { file, outcomes })
     }
@@ -218,26 +225,26 @@ impl Journal {
 
     /// What came of this cell in this round, if it was run.
     #[must_use]
-    pub fn find(&self, round: u32, cell: &Cell) -> Option<&Outcome> {
-        let name = cell.name();
+    pub fn find(&self, round: u32, configuration: &Configuration) -> Option<&Outcome> {
+        let name = configuration.name();
         let mut outcomes = self.outcomes.iter();
-        outcomes.find(|outcome| outcome.round == round && outcome.cell == name)
+        outcomes.find(|outcome| outcome.round == round && outcome.configuration == name)
     }
 
     /// What a program must find, if a run has found that and was verified: later runs need not compute it by themselves.
     #[must_use]
     pub fn checksum(&self, program: &Program) -> Option<&str> {
-        let mut right = self.outcomes.iter().filter(|it| it.failure.is_none());
+        let mut verified = self.outcomes.iter().filter(|it| it.error.is_none());
         let first =
-            right.find(|it| it.program == program.name && it.arguments == program.arguments)?;
+            verified.find(|it| it.program == program.name && it.arguments == program.arguments)?;
         Some(first.checksum.as_str()).filter(|checksum| !checksum.is_empty())
     }
 
     /// Writes all of them as a table: a row for each run, with the names of the fields at the top.
     ///
     /// # Errors
-    /// [`JournalError::Table`].
-    pub fn write_table(&self, path: &Path) -> Result<(), JournalError> {
+    /// [`JournalError::Csv`].
+    pub fn write_csv(&self, path: &Path) -> Result<(), JournalError> {
         let mut table = csv::Writer::from_path(path)?;
         for outcome in &self.outcomes {
             table.serialize(outcome)?;
@@ -272,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_notebook_finds_each_run_with_its_types() {
+    fn parquet_export_has_one_typed_row_per_run() {
         let dir = std::env::temp_dir().join(format!("plurix-parquet-{}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
         let mut journal = Journal::open(&dir.join("runs.jsonl")).unwrap();
@@ -280,7 +287,7 @@ mod tests {
             let outcome = Outcome {
                 round,
                 work_s: 0.5,
-                failure: (round == 1).then(|| "it fell over".to_owned()),
+                error: (round == 1).then(|| "it fell over".to_owned()),
                 ..Outcome::default()
             };
             journal.push(outcome).unwrap();

@@ -11,17 +11,17 @@
 //!
 //! All numbers and sentences of a report are computed from the outcomes. A run that failed is in it as failed.
 
-mod cell;
-mod estimated;
+mod analysis;
+mod configuration;
 mod journal;
 mod plan;
-mod questions;
 mod random;
 mod report;
+mod simulation;
 pub mod statistics;
 
-pub use cell::{Cell, Checkpoints, Faults};
-pub use estimated::Estimated;
+pub use configuration::{Checkpoints, Configuration, Faults};
 pub use journal::{Journal, JournalError, Outcome};
 pub use plan::{Plan, PlanError, Program, Study};
-pub use report::{Machine, write_page};
+pub use report::{Machine, render_report};
+pub use simulation::Simulation;

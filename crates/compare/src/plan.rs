@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use serde::Deserialize;
 
-use crate::cell::{Cell, Checkpoints, Faults};
+use crate::configuration::{Checkpoints, Configuration, Faults};
 use crate::random::Random;
 
 /// Why a plan cannot be carried out.
@@ -16,10 +16,10 @@ pub enum PlanError {
     Malformed(#[from] toml::de::Error),
     /// Something must be there.
     #[error("the plan names no {0}")]
-    Empty(&'static str),
+    Missing(&'static str),
     /// Deaths must have time between them.
     #[error("seconds_between_deaths is {0}; let it be from 0.01 to 86400")]
-    Between(f64),
+    FailurePeriod(f64),
 }
 
 /// See the module's text. In the file each study is a table `[[study]]`; the fields of a single one may stand at the top.
@@ -54,23 +54,23 @@ pub struct Study {
     pub stations: Vec<u32>,
     /// What one page fault fetches, in KiB; without any, what each program has chosen.
     #[serde(default)]
-    pub units: Vec<u32>,
+    pub block_sizes: Vec<u32>,
     /// How checkpoints are taken, beside none, as `--checkpoint` has it. `logging` and `snooping` are those for which nobody waits,
     /// with `--logging` and with `--snoop multicast`.
     #[serde(default)]
     pub checkpoints: Vec<String>,
     /// How often.
     #[serde(default)]
-    pub every: Vec<String>,
+    pub intervals: Vec<String>,
     /// Everything is run once more, with a station killed in the middle.
     #[serde(default)]
-    pub deaths: bool,
+    pub single_failure: bool,
     /// Everything with checkpoints is run once more, with a station killed somewhere in each period of this length.
-    pub seconds_between_deaths: Option<f64>,
+    pub failure_period_s: Option<f64>,
     /// Each program is also recorded with so many workers, if it can be. From that it is estimated how fast it would be on as
     /// many stations, and what other ways to take checkpoints would cost there.
     #[serde(default)]
-    pub estimate: Vec<u16>,
+    pub simulated_stations: Vec<u16>,
 }
 
 /// A program, and its arguments for `plurix run`.
@@ -104,17 +104,17 @@ impl Plan {
     /// meanwhile hurts all alike. Those that are compared stay near each other: programs are shuffled, the models of each
     /// program, and the cells of each model (split plots in randomised blocks: Yates, "Complex experiments", 1935).
     #[must_use]
-    pub fn round(&self, round: u32) -> Vec<Cell> {
+    pub fn round(&self, round: u32) -> Vec<Configuration> {
         let mut random = Random::new(self.seed, round);
         let studies = self.studies.iter();
         let programs = studies.flat_map(|it| it.programs.iter().map(move |program| (it, program)));
         let mut all = Vec::new();
         for (study, program) in random.shuffled(programs) {
             for model in random.shuffled(&study.models) {
-                let mut cells = random.shuffled(study.cells(program, model));
+                let mut configurations = random.shuffled(study.configurations(program, model));
                 // When a station dies depends on how long the same takes undisturbed.
-                cells.sort_by_key(|cell| cell.faults != Faults::None);
-                all.extend(cells);
+                configurations.sort_by_key(|configuration| configuration.faults != Faults::None);
+                all.extend(configurations);
             }
         }
         all
@@ -123,41 +123,41 @@ impl Plan {
 
 impl Study {
     /// Everything that is run of a program on a model.
-    fn cells(&self, program: &Program, model: &str) -> Vec<Cell> {
+    fn configurations(&self, program: &Program, model: &str) -> Vec<Configuration> {
         let mut checkpoints = vec![None];
         for strategy in &self.checkpoints {
-            checkpoints.extend(self.every.iter().map(|every| {
-                let (strategy, every) = (strategy.clone(), every.clone());
-                Some(Checkpoints { strategy, every })
+            checkpoints.extend(self.intervals.iter().map(|interval| {
+                let (strategy, interval) = (strategy.clone(), interval.clone());
+                Some(Checkpoints { strategy, interval })
             }));
         }
         let mut faults = vec![Faults::None];
-        faults.extend(self.deaths.then_some(Faults::One));
-        faults.extend(self.seconds_between_deaths.map(Faults::Each));
-        let mut units: Vec<_> = self.units.iter().copied().map(Some).collect();
-        units.extend(units.is_empty().then_some(None));
-        let mut cells = Vec::new();
+        faults.extend(self.single_failure.then_some(Faults::Single));
+        faults.extend(self.failure_period_s.map(Faults::Periodic));
+        let mut block_sizes: Vec<_> = self.block_sizes.iter().copied().map(Some).collect();
+        block_sizes.extend(block_sizes.is_empty().then_some(None));
+        let mut configurations = Vec::new();
         for &stations in &self.stations {
-            for &unit_kib in &units {
+            for &block_size_kib in &block_sizes {
                 for checkpoints in &checkpoints {
-                    cells.extend(faults.iter().map(|&faults| Cell {
+                    configurations.extend(faults.iter().map(|&faults| Configuration {
                         study: self.name.clone(),
                         program: program.clone(),
                         model: model.to_owned(),
                         stations,
-                        unit_kib,
+                        block_size_kib,
                         checkpoints: checkpoints.clone(),
                         faults,
                     }));
                 }
             }
         }
-        cells.retain(Cell::is_possible);
-        cells
+        configurations.retain(Configuration::is_supported);
+        configurations
     }
 
-    fn check(&self) -> Result<(), PlanError> {
-        let lacks_interval = self.every.is_empty() && !self.checkpoints.is_empty();
+    fn validate(&self) -> Result<(), PlanError> {
+        let lacks_interval = self.intervals.is_empty() && !self.checkpoints.is_empty();
         let lists = [
             ("program", self.programs.is_empty()),
             ("model", self.models.is_empty()),
@@ -165,11 +165,11 @@ impl Study {
             ("interval for its checkpoints", lacks_interval),
         ];
         if let Some((what, _)) = lists.into_iter().find(|(_, is_empty)| *is_empty) {
-            return Err(PlanError::Empty(what));
+            return Err(PlanError::Missing(what));
         }
-        match self.seconds_between_deaths {
+        match self.failure_period_s {
             Some(seconds) if !(0.01..=86_400.0).contains(&seconds) => {
-                Err(PlanError::Between(seconds))
+                Err(PlanError::FailurePeriod(seconds))
             }
             _ => Ok(()),
         }
@@ -182,17 +182,18 @@ impl FromStr for Plan {
     fn from_str(text: &str) -> Result<Self, PlanError> {
         let mut top: toml::Table = text.parse()?;
         if !top.contains_key("study") {
-            let is_of_plan = |(key, _): &(String, _)| ["title", "rounds", "seed"].contains(&&**key);
+            let is_plan_key =
+                |(key, _): &(String, _)| ["title", "rounds", "seed"].contains(&&**key);
             let study: toml::Table;
-            (top, study) = top.into_iter().partition(is_of_plan);
+            (top, study) = top.into_iter().partition(is_plan_key);
             top.insert("study".to_owned(), vec![study].into());
         }
         let plan: Self = top.try_into()?;
         if plan.rounds == 0 || plan.studies.is_empty() {
             let what = if plan.rounds == 0 { "round" } else { "study" };
-            return Err(PlanError::Empty(what));
+            return Err(PlanError::Missing(what));
         }
-        plan.studies.iter().try_for_each(Study::check)?;
+        plan.studies.iter().try_for_each(Study::validate)?;
         Ok(plan)
     }
 }
@@ -206,36 +207,39 @@ mod tests {
     }
 
     #[test]
-    fn each_round_has_all_cells_in_an_order_of_its_own() {
+    fn each_round_runs_all_configurations_in_a_different_order() {
         let plan: Plan = paper().parse().expect("a plan");
         let [first, second] = [0, 1].map(|round| plan.round(round));
         assert_ne!(first, second);
         assert_eq!(first, plan.round(0));
-        let sorted = |cells: &[Cell]| {
-            let mut names: Vec<_> = cells.iter().map(Cell::name).collect();
+        let sorted = |configurations: &[Configuration]| {
+            let mut names: Vec<_> = configurations.iter().map(Configuration::name).collect();
             names.sort();
             names.dedup();
             names
         };
         assert_eq!(sorted(&first), sorted(&second));
         assert_eq!(sorted(&first).len(), first.len(), "names tell cells apart");
-        for (at, cell) in first.iter().enumerate() {
-            assert!(first[..=at].contains(&cell.undisturbed()), "{cell:?}");
+        for (index, configuration) in first.iter().enumerate() {
+            assert!(
+                first[..=index].contains(&configuration.without_failures()),
+                "{configuration:?}"
+            );
         }
     }
 
     #[test]
-    fn a_plan_without_anything_to_run_is_refused() {
-        let refusal = |from, to| {
+    fn invalid_plans_are_rejected() {
+        let error_after_replacing = |from, to| {
             let error = paper().replace(from, to).parse::<Plan>();
             error.expect_err("it is no plan").to_string()
         };
         assert_eq!(
-            refusal("rounds = ", "rounds = 0 # "),
+            error_after_replacing("rounds = ", "rounds = 0 # "),
             "the plan names no round"
         );
-        assert!(refusal("deaths = 1.0", "deaths = 0.0").contains("from 0.01"));
-        assert!(refusal("units = ", "unit = ").contains("unknown field `unit`"));
+        assert!(error_after_replacing("deaths = 1.0", "deaths = 0.0").contains("from 0.01"));
+        assert!(error_after_replacing("units = ", "unit = ").contains("unknown field `unit`"));
         assert!("title = 3".parse::<Plan>().is_err());
     }
 }

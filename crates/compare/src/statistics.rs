@@ -24,7 +24,7 @@ impl Estimate {
         values.sort_by(f64::total_cmp);
         let count = values.len();
         let last = count.checked_sub(1)?;
-        let (rank, confidence) = rank(count);
+        let (rank, confidence) = confidence_rank(count);
         Some(Self {
             median: f64::midpoint(values[last / 2], values[count / 2]),
             low: values[rank],
@@ -47,7 +47,7 @@ impl Estimate {
 
     /// Whether the true median is surely above `value` or surely below it: too few values say nothing for sure.
     #[must_use]
-    pub fn surely_against(&self, value: f64) -> Option<Ordering> {
+    pub fn significant_cmp(&self, value: f64) -> Option<Ordering> {
         match self.confidence >= 0.95 {
             true if self.low > value => Some(Ordering::Greater),
             true if self.high < value => Some(Ordering::Less),
@@ -58,7 +58,7 @@ impl Estimate {
 
 /// How many values may be left out at each end, so that the rest holds the median with a probability of 0.95; and the
 /// probability.
-fn rank(count: usize) -> (usize, f64) {
+fn confidence_rank(count: usize) -> (usize, f64) {
     let mut term = 0.5_f64.powi(count as i32);
     let mut outside = 2.0 * term;
     let mut rank = 0;
@@ -87,22 +87,22 @@ pub fn geometric_mean(values: impl IntoIterator<Item = f64>) -> f64 {
     }
 }
 
-/// How long to compute from one checkpoint to the next, if each costs `cost` and something fails every `between`: all in
+/// How long to compute from one checkpoint to the next, if each costs `cost` and something fails every `mtbf`: all in
 /// one unit. Young, "A first order approximation to the optimum checkpoint interval", CACM 17(9), 1974.
 #[must_use]
-pub fn young(cost: f64, between: f64) -> f64 {
-    (2.0 * cost * between).sqrt()
+pub fn young(cost: f64, mtbf: f64) -> f64 {
+    (2.0 * cost * mtbf).sqrt()
 }
 
 /// The same, more exactly where failures are frequent. Daly, "A higher order estimate of the optimum checkpoint interval
 /// for restart dumps", Future Generation Computer Systems 22(3), 2006.
 #[must_use]
-pub fn daly(cost: f64, between: f64) -> f64 {
-    if cost >= 2.0 * between {
-        return between;
+pub fn daly(cost: f64, mtbf: f64) -> f64 {
+    if cost >= 2.0 * mtbf {
+        return mtbf;
     }
-    let share = cost / (2.0 * between);
-    young(cost, between) * (1.0 + share.sqrt() / 3.0 + share / 9.0) - cost
+    let share = cost / (2.0 * mtbf);
+    young(cost, mtbf) * (1.0 + share.sqrt() / 3.0 + share / 9.0) - cost
 }
 
 #[cfg(test)]
@@ -111,7 +111,7 @@ mod tests {
 
     /// The ranks are those of printed tables, as in Conover, "Practical Nonparametric Statistics".
     #[test]
-    fn intervals_are_those_of_the_tables() {
+    fn confidence_ranks_match_published_tables() {
         let ranks = [
             (5, 0),
             (6, 0),
@@ -123,15 +123,18 @@ mod tests {
             (30, 9),
         ];
         for (count, expected) in ranks {
-            assert_eq!(rank(count).0, expected, "{count} values");
+            assert_eq!(confidence_rank(count).0, expected, "{count} values");
         }
         for (count, confidence) in [(5, 0.9375), (6, 0.96875), (10, 0.978_515_625)] {
-            assert!((rank(count).1 - confidence).abs() < 1e-12, "{count} values");
+            assert!(
+                (confidence_rank(count).1 - confidence).abs() < 1e-12,
+                "{count} values"
+            );
         }
     }
 
     #[test]
-    fn an_estimate_does_not_depend_on_one_value_that_went_wrong() {
+    fn estimate_is_robust_to_an_outlier() {
         let values = [3.0, 1.0, 2.0, 5.0, 4.0, 6.0, 7.0, 8.0, 9.0, 1000.0];
         let estimate = Estimate::of(values).expect("there are some");
         assert_eq!(
@@ -141,8 +144,8 @@ mod tests {
         assert!(Estimate::of([]).is_none());
         let one = Estimate::of([4.0]).expect("there is one");
         assert_eq!((one.low, one.high, one.confidence), (4.0, 4.0, 0.0));
-        assert_eq!(one.surely_against(5.0), None);
-        let against = [1.5, 2.0, 9.5].map(|value| estimate.surely_against(value));
+        assert_eq!(one.significant_cmp(5.0), None);
+        let against = [1.5, 2.0, 9.5].map(|value| estimate.significant_cmp(value));
         assert_eq!(
             against,
             [Some(Ordering::Greater), None, Some(Ordering::Less)]
@@ -151,14 +154,14 @@ mod tests {
 
     /// By hand, from the formulas of the papers: a checkpoint of 5 minutes and a failure a day.
     #[test]
-    fn intervals_between_checkpoints_are_those_of_the_papers() {
+    fn optimal_intervals_match_young_and_daly() {
         assert!((young(5.0, 1440.0) - 120.0).abs() < 1e-9);
         assert!((daly(5.0, 1440.0) - 116.689_814_814).abs() < 1e-6);
         assert_eq!(daly(10.0, 4.0), 4.0);
     }
 
     #[test]
-    fn twice_as_long_and_half_as_long_is_as_long() {
+    fn geometric_mean_of_reciprocals_is_one() {
         assert!((geometric_mean([2.0, 0.5]) - 1.0).abs() < 1e-12);
         assert_eq!(geometric_mean([]), 1.0);
     }

@@ -15,12 +15,12 @@ use syn::{
 pub(crate) fn expand(arguments: TokenStream, item: TokenStream) -> Result<TokenStream> {
     let plurix = library_path(arguments)?;
     let mut input: DeriveInput = syn::parse2(item)?;
-    let fields = heap_fields(&input)?;
-    let representation = Representation::of(&input.attrs)?;
+    let fields = validated_fields(&input)?;
+    let representation = Representation::from_attributes(&input.attrs)?;
 
-    let repr = (representation == Representation::Unstated).then(|| quote!(#[repr(C)]));
+    let repr = (representation == Representation::Unspecified).then(|| quote!(#[repr(C)]));
     let missing = missing_traits(&input.attrs, &plurix)?;
-    let implementation = implementation(&input, fields, &plurix);
+    let implementation = plain_impl(&input, fields, &plurix);
     let size_check = size_check(&input, fields, representation);
     // A helper attribute must follow every derive that knows it, the struct's own included.
     let zerocopy = quote!(#plurix::zerocopy).to_string();
@@ -61,7 +61,7 @@ fn library_path(arguments: TokenStream) -> Result<Path> {
 }
 
 /// The fields of the struct, after checking that it is of a kind that can live in the heap.
-fn heap_fields(input: &DeriveInput) -> Result<&Fields> {
+fn validated_fields(input: &DeriveInput) -> Result<&Fields> {
     let Data::Struct(data) = &input.data else {
         return Err(Error::new(
             input.ident.span(),
@@ -97,20 +97,20 @@ fn heap_fields(input: &DeriveInput) -> Result<&Fields> {
 /// What the struct's own `#[repr]` attributes say.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Representation {
-    Unstated,
+    Unspecified,
     C,
     Transparent,
 }
 
 impl Representation {
-    fn of(attributes: &[Attribute]) -> Result<Self> {
-        let mut stated = Self::Unstated;
-        for attribute in named(attributes, "repr") {
+    fn from_attributes(attributes: &[Attribute]) -> Result<Self> {
+        let mut declared = Self::Unspecified;
+        for attribute in attributes_named(attributes, "repr") {
             attribute.parse_nested_meta(|meta| {
                 if meta.path.is_ident("C") {
-                    stated = Self::C;
+                    declared = Self::C;
                 } else if meta.path.is_ident("transparent") {
-                    stated = Self::Transparent;
+                    declared = Self::Transparent;
                 } else if meta.path.is_ident("align") {
                     let bytes;
                     syn::parenthesized!(bytes in meta.input);
@@ -124,7 +124,7 @@ impl Representation {
                 Ok(())
             })?;
         }
-        Ok(stated)
+        Ok(declared)
     }
 }
 
@@ -138,26 +138,29 @@ fn missing_traits(attributes: &[Attribute], plurix: &Path) -> Result<Vec<Path>> 
         parse_quote!(#plurix::zerocopy::Immutable),
         parse_quote!(#plurix::zerocopy::KnownLayout),
     ];
-    for attribute in named(attributes, "derive") {
+    for attribute in attributes_named(attributes, "derive") {
         attribute.parse_nested_meta(|derived| {
-            needed.retain(|path| last_name(path) != last_name(&derived.path));
+            needed.retain(|path| last_segment(path) != last_segment(&derived.path));
             Ok(())
         })?;
     }
     Ok(needed)
 }
 
-fn last_name(path: &Path) -> Option<&Ident> {
+fn last_segment(path: &Path) -> Option<&Ident> {
     path.segments.last().map(|segment| &segment.ident)
 }
 
-fn named<'a>(attributes: &'a [Attribute], name: &str) -> impl Iterator<Item = &'a Attribute> {
+fn attributes_named<'a>(
+    attributes: &'a [Attribute],
+    name: &str,
+) -> impl Iterator<Item = &'a Attribute> {
     attributes
         .iter()
         .filter(move |attribute| attribute.path().is_ident(name))
 }
 
-fn implementation(input: &DeriveInput, fields: &Fields, plurix: &Path) -> TokenStream {
+fn plain_impl(input: &DeriveInput, fields: &Fields, plurix: &Path) -> TokenStream {
     let name = &input.ident;
     let name_text = name.unraw().to_string();
     let where_clause = &input.generics.where_clause;
@@ -265,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn only_structs_of_one_layout_are_accepted() {
+    fn accepts_only_structs_with_a_fixed_layout() {
         for (accepted, item) in [
             (true, "struct A { a: u32 }"),
             (true, "pub struct A(u32, pub u32);"),
@@ -295,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn the_only_argument_is_the_path_of_the_library() {
+    fn accepts_only_the_crate_argument() {
         for (accepted, arguments) in [
             (true, ""),
             (true, "crate = \"crate\""),
@@ -315,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_is_absolute_unless_it_begins_at_the_crate_or_module() {
+    fn path_is_absolute_unless_it_starts_with_crate_self_or_super() {
         for (argument, absolute) in [
             ("\"crate\"", false),
             ("\"self::a\"", false),
@@ -329,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn traits_that_the_struct_derives_itself_are_left_out() {
+    fn does_not_derive_traits_twice() {
         for (item, missing) in [
             ("struct A(u32);", 6),
             ("#[derive(Debug)] struct A(u32);", 6),

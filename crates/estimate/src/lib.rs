@@ -12,9 +12,9 @@
 //! [`estimate`] tells how far a death takes it back by the way in which stations take checkpoints. There messages take no time: so
 //! those figures say what follows from who shares what with whom, and nothing of a network.
 
-mod history;
-mod memory;
-mod player;
+mod dependency_graph;
+mod last_access;
+mod recovery;
 mod schedule;
 mod script;
 mod speed;
@@ -22,7 +22,7 @@ mod speed;
 use plurix::team::Event;
 use serde::{Deserialize, Serialize};
 
-pub use speed::{Cluster, Lines, Model, Network, Speed, simulate, work};
+pub use speed::{CheckpointPolicy, Cluster, Model, Network, Speed, simulate, total_work};
 
 /// Why a program cannot be played.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -30,7 +30,7 @@ pub use speed::{Cluster, Lines, Model, Network, Speed, simulate, work};
 pub enum Error {
     /// Nobody can go on, which no recorded program comes to.
     #[error("{waiting} workers wait for each other; is it a trace of a whole program?")]
-    Stuck {
+    Deadlock {
         /// How many have not come to their end.
         waiting: usize,
     },
@@ -47,7 +47,7 @@ pub enum Error {
     },
     /// A protocol has refused something.
     #[error("{0}; is the trace damaged?")]
-    Refused(String),
+    Protocol(String),
 }
 
 /// A way to take checkpoints, and to go on after a death.
@@ -95,7 +95,7 @@ pub struct Settings {
     /// Checkpoints that each station takes in the whole run, beside those that are forced on it.
     pub checkpoints: u32,
     /// Deaths in the second half of the run, each of another station and as if there were no other.
-    pub deaths: u32,
+    pub failures: u32,
 }
 
 /// What one strategy would cost a program.
@@ -112,23 +112,23 @@ pub struct Estimate {
     /// What is kept of all that stations read of each other.
     pub logged_bytes: u64,
     /// Stations that a death takes back, on average; one of them is the dead one.
-    pub stations_back: f64,
+    pub stations_rolled_back: f64,
     /// The work that is lost with a death, on average: 1 is what all stations together do from one checkpoint to the next.
-    pub lost: f64,
+    pub work_lost: f64,
     /// How many of its checkpoints the station that goes back furthest loses, on average.
     pub checkpoints_lost: f64,
     /// The part of all deaths that take some station back to its beginning.
-    pub to_the_beginning: f64,
+    pub restart_fraction: f64,
 }
 
 /// Plays what each worker did, up to the end of its last phase, and takes checkpoints.
 ///
 /// # Errors
-/// [`Error::Stuck`] if the workers wait for each other, which no recorded program does.
+/// [`Error::Deadlock`] if the workers wait for each other, which no recorded program does.
 pub fn estimate(
     workers: &[Vec<Event>],
     strategy: Strategy,
     settings: Settings,
 ) -> Result<Estimate, Error> {
-    player::play(workers, strategy, settings)
+    recovery::simulate_recovery(workers, strategy, settings)
 }

@@ -7,24 +7,24 @@ use plurix::team::Event;
 use rustc_hash::FxHashMap;
 
 use crate::Error;
-use crate::script::{Access, Action, Script, paces};
+use crate::script::{Access, Action, Script, work_rates};
 
 /// Flags and counters are memory, too: words behind all that a program can have.
 const FLAGS: u64 = 1 << 62;
 const COUNTERS: u64 = 1 << 61;
 
 /// Who follows what the workers do.
-pub(crate) trait Watch {
+pub(crate) trait Observer {
     /// A worker touches memory, a flag or a counter.
-    fn touch(&mut self, worker: u32, now: u64, access: &Access);
+    fn on_access(&mut self, worker: u32, now: u64, access: &Access);
 }
 
 /// A worker cannot go on now.
-struct Waits;
+struct Blocked;
 
 #[derive(Debug, Default)]
 struct Lock {
-    is_taken: bool,
+    is_held: bool,
     waiting: VecDeque<u32>,
 }
 
@@ -41,58 +41,64 @@ struct Schedule<'e> {
     /// Who can go on, and when.
     ready: BinaryHeap<Reverse<(u64, u32)>>,
     /// Who has come to the barrier.
-    met: Vec<u32>,
+    at_barrier: Vec<u32>,
     locks: FxHashMap<u32, Lock>,
     flags: FxHashMap<u32, Flag>,
 }
 
 /// Does what all workers did, in order of time; returns when the last one ends.
-pub(crate) fn run(workers: &[Vec<Event>], watch: &mut impl Watch) -> Result<u64, Error> {
-    let paces: Vec<_> = workers.iter().map(|events| paces(events)).collect();
-    let scripts = workers.iter().zip(&paces);
+pub(crate) fn run(workers: &[Vec<Event>], observer: &mut impl Observer) -> Result<u64, Error> {
+    let rates: Vec<_> = workers.iter().map(|events| work_rates(events)).collect();
+    let scripts = workers.iter().zip(&rates);
     let mut schedule = Schedule {
         scripts: scripts
-            .map(|(events, paces)| Script::new(events, paces))
+            .map(|(events, rates)| Script::new(events, rates))
             .collect(),
         ready: (0..workers.len())
             .map(|it| Reverse((0, it as u32)))
             .collect(),
-        met: Vec::new(),
+        at_barrier: Vec::new(),
         locks: FxHashMap::default(),
         flags: FxHashMap::default(),
     };
     let mut end = 0;
     while let Some(Reverse((now, worker))) = schedule.ready.pop() {
         end = end.max(now);
-        if let Some(next) = schedule.step(now, worker, watch) {
+        if let Some(next) = schedule.step(now, worker, observer) {
             schedule.ready.push(Reverse((next, worker)));
         }
     }
-    let waiting = schedule.scripts.iter().filter(|it| !it.is_over()).count();
+    let waiting = schedule
+        .scripts
+        .iter()
+        .filter(|it| !it.is_finished())
+        .count();
     match waiting {
         0 => Ok(end),
-        _ => Err(Error::Stuck { waiting }),
+        _ => Err(Error::Deadlock { waiting }),
     }
 }
 
 impl Schedule<'_> {
     /// Does the next thing that a worker did; returns when it goes on, unless it ends or waits for others.
-    fn step(&mut self, now: u64, worker: u32, watch: &mut impl Watch) -> Option<u64> {
+    fn step(&mut self, now: u64, worker: u32, observer: &mut impl Observer) -> Option<u64> {
         let mut script = self.scripts[worker as usize].clone();
         let next = match script.next()? {
-            Action::Touch(access, work) => {
-                watch.touch(worker, now, &access);
+            Action::Access(access, work) => {
+                observer.on_access(worker, now, &access);
                 Some(now + work)
             }
             Action::Work(work) => Some(now + work),
-            Action::Other(Event::Meet | Event::EndPhase) => {
-                self.meet(now, worker);
+            Action::Other(Event::Barrier | Event::EndPhase) => {
+                self.arrive_at_barrier(now, worker);
                 None
             }
             Action::Other(event) => {
                 // Who has to wait looks again when it is woken.
-                let touched = self.synchronise(now, worker, event).ok()?;
-                touched.iter().for_each(|it| watch.touch(worker, now, it));
+                let touched = self.synchronize(now, worker, event).ok()?;
+                touched
+                    .iter()
+                    .for_each(|it| observer.on_access(worker, now, it));
                 Some(now)
             }
         };
@@ -101,40 +107,40 @@ impl Schedule<'_> {
     }
 
     /// Does something with others; returns which word that touches.
-    fn synchronise(
+    fn synchronize(
         &mut self,
         now: u64,
         worker: u32,
         event: Event,
-    ) -> Result<Option<Access>, Waits> {
+    ) -> Result<Option<Access>, Blocked> {
         let word =
             |first, number: u32, writes| Some(Access::word(first + 8 * u64::from(number), writes));
         Ok(match event {
-            Event::Race(at) => Some(Access::word(at, true)),
-            Event::Count(counter, _) => word(COUNTERS, counter, true),
-            Event::Raise(flag, value) => {
-                self.raise(now, flag, value);
+            Event::RacyAccess(at) => Some(Access::word(at, true)),
+            Event::FetchAdd(counter, _) => word(COUNTERS, counter, true),
+            Event::SetFlag(flag, value) => {
+                self.set_flag(now, flag, value);
                 word(FLAGS, flag, true)
             }
-            Event::Await(flag, least) => {
+            Event::WaitFlag(flag, min_value) => {
                 let state = self.flags.entry(flag).or_default();
-                if state.value < least {
-                    state.waiting.push((least, worker));
-                    return Err(Waits);
+                if state.value < min_value {
+                    state.waiting.push((min_value, worker));
+                    return Err(Blocked);
                 }
                 word(FLAGS, flag, false)
             }
             Event::Lock(lock) => {
                 let lock = self.locks.entry(lock).or_default();
-                if std::mem::replace(&mut lock.is_taken, true) {
+                if std::mem::replace(&mut lock.is_held, true) {
                     lock.waiting.push_back(worker);
-                    return Err(Waits);
+                    return Err(Blocked);
                 }
                 None
             }
             Event::Unlock(lock) => {
                 let lock = self.locks.entry(lock).or_default();
-                lock.is_taken = false;
+                lock.is_held = false;
                 let woken = lock.waiting.pop_front();
                 self.ready.extend(woken.map(|woken| Reverse((now, woken))));
                 None
@@ -143,20 +149,22 @@ impl Schedule<'_> {
         })
     }
 
-    fn raise(&mut self, now: u64, flag: u32, value: u64) {
+    fn set_flag(&mut self, now: u64, flag: u32, value: u64) {
         let state = self.flags.entry(flag).or_default();
         state.value = state.value.max(value);
         let reached = state.value;
-        let woken = state.waiting.extract_if(.., |(least, _)| *least <= reached);
+        let woken = state
+            .waiting
+            .extract_if(.., |(min_value, _)| *min_value <= reached);
         let woken = woken.map(|(_, worker)| Reverse((now, worker)));
         self.ready.extend(woken);
     }
 
     /// The last one to come is the latest, as all is done in order of time.
-    fn meet(&mut self, now: u64, worker: u32) {
-        self.met.push(worker);
-        if self.met.len() == self.scripts.len() {
-            let all = self.met.drain(..);
+    fn arrive_at_barrier(&mut self, now: u64, worker: u32) {
+        self.at_barrier.push(worker);
+        if self.at_barrier.len() == self.scripts.len() {
+            let all = self.at_barrier.drain(..);
             self.ready.extend(all.map(|worker| Reverse((now, worker))));
         }
     }
@@ -169,8 +177,8 @@ mod tests {
     /// Who touches what.
     struct Order(Vec<(u32, u64)>);
 
-    impl Watch for Order {
-        fn touch(&mut self, worker: u32, _: u64, access: &Access) {
+    impl Observer for Order {
+        fn on_access(&mut self, worker: u32, _: u64, access: &Access) {
             self.0.push((worker, access.range.start));
         }
     }
@@ -183,14 +191,14 @@ mod tests {
     }
 
     #[test]
-    fn barriers_locks_and_flags_put_workers_in_order() {
+    fn barriers_locks_and_flags_order_the_accesses() {
         let long = Event::Read(0, 5000);
         let first = vec![
             Event::Lock(1),
             long,
             Event::Write(1, 1),
             Event::Unlock(1),
-            Event::Raise(2, 5),
+            Event::SetFlag(2, 5),
             Event::EndPhase,
             Event::Write(2, 1),
             Event::EndPhase,
@@ -200,7 +208,7 @@ mod tests {
             Event::Lock(1),
             Event::Write(3, 1),
             Event::Unlock(1),
-            Event::Await(2, 5),
+            Event::WaitFlag(2, 5),
             Event::Write(4, 1),
             Event::EndPhase,
             Event::EndPhase,
@@ -211,15 +219,15 @@ mod tests {
         let second: Vec<_> = order.iter().filter(|it| it.0 == 1).map(|it| it.1).collect();
         assert_eq!(first, [0, 4096, 1, flag, 2]);
         assert_eq!(second, [7, 3, flag, 4]);
-        let place = |at| order.iter().position(|it| it.1 == at).expect("it is done");
-        assert!(place(1) < place(3), "the lock: {order:?}");
-        assert!(place(flag) < place(4), "the flag: {order:?}");
-        assert!(place(4) < place(2), "the barrier: {order:?}");
+        let position = |at| order.iter().position(|it| it.1 == at).expect("it is done");
+        assert!(position(1) < position(3), "the lock: {order:?}");
+        assert!(position(flag) < position(4), "the flag: {order:?}");
+        assert!(position(4) < position(2), "the barrier: {order:?}");
     }
 
     #[test]
-    fn who_waits_for_ever_is_told_of() {
-        let wrong = [vec![Event::Await(1, 1), Event::EndPhase], vec![]];
-        assert_eq!(order(&wrong), Err(Error::Stuck { waiting: 1 }));
+    fn deadlock_is_reported() {
+        let wrong = [vec![Event::WaitFlag(1, 1), Event::EndPhase], vec![]];
+        assert_eq!(order(&wrong), Err(Error::Deadlock { waiting: 1 }));
     }
 }

@@ -4,26 +4,26 @@ use std::ops::Range;
 
 use plurix::team::Event;
 
-const LINE_BYTES: u64 = plurix_wire::LINE_BYTES as u64;
+const CACHE_LINE_BYTES: u64 = plurix_wire::CACHE_LINE_BYTES as u64;
 /// Memory is touched by pages, so that others can do something meanwhile, and a checkpoint be taken.
 pub(crate) const PAGE_BYTES: u64 = plurix_wire::PAGE_BYTES as u64;
 /// Picoseconds, in which all times are.
 pub(crate) const MICROSECOND: u64 = 1_000_000;
 /// What a line of memory takes if nothing is known.
-const LINE: u64 = 1000;
+const DEFAULT_CACHE_LINE_TIME: u64 = 1000;
 
 /// Memory that a worker touches, in one page.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Access {
     pub(crate) range: Range<u64>,
-    pub(crate) writes: bool,
+    pub(crate) is_write: bool,
 }
 
 impl Access {
     /// The aligned word with this byte.
-    pub(crate) fn word(at: u64, writes: bool) -> Self {
+    pub(crate) fn word(at: u64, is_write: bool) -> Self {
         let range = at & !7..(at & !7) + 8;
-        Self { range, writes }
+        Self { range, is_write }
     }
 }
 
@@ -31,7 +31,7 @@ impl Access {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Action {
     /// It touches memory, and then works for so long.
-    Touch(Access, u64),
+    Access(Access, u64),
     /// It works for so long.
     Work(u64),
     /// Any event but those of slices and of work.
@@ -41,42 +41,47 @@ pub(crate) enum Action {
 /// What a worker's own work takes. It is known from one thing that it did with others to the next, and spread there over the memory
 /// that it touched.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Pace {
+pub(crate) struct WorkRate {
     /// For each line of memory.
-    line: u64,
+    per_cache_line: u64,
     /// For all of that part, if it touched none.
-    alone: u64,
+    without_access: u64,
 }
 
 /// Of each part of a worker's events.
-pub(crate) fn paces(events: &[Event]) -> Vec<Pace> {
-    let (mut paces, mut lines) = (Vec::new(), 0);
+pub(crate) fn work_rates(events: &[Event]) -> Vec<WorkRate> {
+    let (mut rates, mut cache_lines) = (Vec::new(), 0);
     for event in events {
         match *event {
             Event::Read(at, bytes) | Event::Write(at, bytes) => {
-                lines += lines_of(&(at..at + bytes))
+                cache_lines += cache_lines_in(&(at..at + bytes))
             }
-            Event::Work(microseconds) => {
+            Event::Compute(microseconds) => {
                 let work = microseconds * MICROSECOND;
-                let (line, alone) = work.checked_div(lines).map_or((0, work), |line| (line, 0));
-                paces.push(Pace { line, alone });
-                lines = 0;
+                let (per_cache_line, without_access) = work
+                    .checked_div(cache_lines)
+                    .map_or((0, work), |per_cache_line| (per_cache_line, 0));
+                rates.push(WorkRate {
+                    per_cache_line,
+                    without_access,
+                });
+                cache_lines = 0;
             }
             _ => {}
         }
     }
-    if paces.is_empty() {
-        paces.push(Pace {
-            line: LINE,
-            alone: 0,
+    if rates.is_empty() {
+        rates.push(WorkRate {
+            per_cache_line: DEFAULT_CACHE_LINE_TIME,
+            without_access: 0,
         });
     }
-    paces
+    rates
 }
 
 /// Lines of memory in which some bytes are.
-fn lines_of(bytes: &Range<u64>) -> u64 {
-    bytes.end.div_ceil(LINE_BYTES) - bytes.start / LINE_BYTES
+fn cache_lines_in(bytes: &Range<u64>) -> u64 {
+    bytes.end.div_ceil(CACHE_LINE_BYTES) - bytes.start / CACHE_LINE_BYTES
 }
 
 /// The actions that a worker has yet to do. A copy is a place to go back to.
@@ -84,20 +89,20 @@ fn lines_of(bytes: &Range<u64>) -> u64 {
 pub(crate) struct Script<'e> {
     events: &'e [Event],
     /// Bytes that are touched of the first of them.
-    done: u64,
-    paces: &'e [Pace],
+    offset: u64,
+    rates: &'e [WorkRate],
 }
 
 impl<'e> Script<'e> {
-    pub(crate) fn new(events: &'e [Event], paces: &'e [Pace]) -> Self {
+    pub(crate) fn new(events: &'e [Event], rates: &'e [WorkRate]) -> Self {
         Self {
             events,
-            done: 0,
-            paces,
+            offset: 0,
+            rates,
         }
     }
 
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_finished(&self) -> bool {
         self.events.is_empty()
     }
 }
@@ -110,19 +115,22 @@ impl Iterator for Script<'_> {
         let action = match event {
             Event::Read(_, 0) | Event::Write(_, 0) => Action::Work(0),
             Event::Read(at, bytes) | Event::Write(at, bytes) => {
-                let first = at + self.done;
+                let first = at + self.offset;
                 let range = first..(first + 1).next_multiple_of(PAGE_BYTES).min(at + bytes);
-                self.done = (range.end - at) % bytes;
-                let work = lines_of(&range) * self.paces.first().map_or(0, |pace| pace.line);
-                let writes = matches!(event, Event::Write(..));
-                Action::Touch(Access { range, writes }, work)
+                self.offset = (range.end - at) % bytes;
+                let work = cache_lines_in(&range)
+                    * self.rates.first().map_or(0, |rate| rate.per_cache_line);
+                let is_write = matches!(event, Event::Write(..));
+                Action::Access(Access { range, is_write }, work)
             }
-            Event::Work(_) => {
-                Action::Work(self.paces.split_off_first().map_or(0, |pace| pace.alone))
-            }
+            Event::Compute(_) => Action::Work(
+                self.rates
+                    .split_off_first()
+                    .map_or(0, |rate| rate.without_access),
+            ),
             other => Action::Other(other),
         };
-        if self.done == 0 {
+        if self.offset == 0 {
             self.events = rest;
         }
         Some(action)

@@ -13,37 +13,37 @@ use plurix_apps::bank::SplitMix64;
 use rustix::fs::{Advice, OFlags, fadvise};
 
 /// Bytes that are written or read at once.
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 /// Where such bytes must begin in memory, and how long they must be.
-const BLOCK_BYTES: usize = 4096;
+const ALIGNMENT: usize = 4096;
 
 /// Memory for one piece, where the kernel wants it.
-struct Piece {
+struct AlignedBuffer {
     memory: Vec<u8>,
-    place: Range<usize>,
+    aligned: Range<usize>,
 }
 
-impl Piece {
+impl AlignedBuffer {
     /// A piece of bytes that no disk finds to be alike.
     fn new() -> Self {
-        let mut memory = vec![0; PIECE_BYTES + BLOCK_BYTES];
+        let mut memory = vec![0; CHUNK_BYTES + ALIGNMENT];
         let mut random = SplitMix64::new(3);
         memory
             .chunks_exact_mut(8)
-            .for_each(|word| word.copy_from_slice(&random.draw().to_le_bytes()));
-        let begin = memory.as_ptr().align_offset(BLOCK_BYTES);
+            .for_each(|word| word.copy_from_slice(&random.next_u64().to_le_bytes()));
+        let begin = memory.as_ptr().align_offset(ALIGNMENT);
         Self {
             memory,
-            place: begin..begin + PIECE_BYTES,
+            aligned: begin..begin + CHUNK_BYTES,
         }
     }
 
     fn bytes(&mut self) -> &mut [u8] {
-        &mut self.memory[self.place.clone()]
+        &mut self.memory[self.aligned.clone()]
     }
 }
 
-fn open(options: &mut OpenOptions, path: &Path) -> Result<File> {
+fn open_direct(options: &mut OpenOptions, path: &Path) -> Result<File> {
     options
         .custom_flags(OFlags::DIRECT.bits() as i32)
         .open(path)
@@ -51,30 +51,30 @@ fn open(options: &mut OpenOptions, path: &Path) -> Result<File> {
 }
 
 /// Seconds that it takes to write `bytes` bytes, whole blocks, to a new file and to bring them on disk.
-pub(crate) fn time_to_write(directory: &Path, bytes: u64) -> Result<f64> {
+pub(crate) fn time_direct_write(directory: &Path, bytes: u64) -> Result<f64> {
     let path = &directory.join("raw");
-    let mut piece = Piece::new();
-    let begun = Instant::now();
-    let mut file = open(OpenOptions::new().write(true).create_new(true), path)?;
-    let mut left = bytes as usize;
-    while left > 0 {
-        let now = left.min(PIECE_BYTES);
-        file.write_all(&piece.bytes()[..now])?;
-        left -= now;
+    let mut buffer = AlignedBuffer::new();
+    let started = Instant::now();
+    let mut file = open_direct(OpenOptions::new().write(true).create_new(true), path)?;
+    let mut remaining = bytes as usize;
+    while remaining > 0 {
+        let len = remaining.min(CHUNK_BYTES);
+        file.write_all(&buffer.bytes()[..len])?;
+        remaining -= len;
     }
     file.sync_data()?;
-    let took = begun.elapsed();
+    let elapsed = started.elapsed();
     fs::remove_file(path)?;
-    Ok(took.as_secs_f64())
+    Ok(elapsed.as_secs_f64())
 }
 
 /// Reads a file; returns its length.
-pub(crate) fn read(path: &Path) -> Result<u64> {
-    let mut piece = Piece::new();
-    let mut file = open(OpenOptions::new().read(true), path)?;
+pub(crate) fn read_direct(path: &Path) -> Result<u64> {
+    let mut buffer = AlignedBuffer::new();
+    let mut file = open_direct(OpenOptions::new().read(true), path)?;
     let mut bytes = 0;
     loop {
-        match file.read(piece.bytes())? {
+        match file.read(buffer.bytes())? {
             0 => return Ok(bytes),
             read => bytes += read as u64,
         }
@@ -82,12 +82,12 @@ pub(crate) fn read(path: &Path) -> Result<u64> {
 }
 
 /// All files below `directory`.
-pub(crate) fn files(directory: &Path) -> Result<Vec<PathBuf>> {
+pub(crate) fn list_files(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            found.extend(files(&entry.path())?);
+            found.extend(list_files(&entry.path())?);
         } else if entry.file_type()?.is_file() {
             found.push(entry.path());
         }
@@ -96,7 +96,7 @@ pub(crate) fn files(directory: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// Has the kernel's cache forget what it has of `path`.
-pub(crate) fn forget(path: &Path) -> Result<()> {
+pub(crate) fn drop_from_page_cache(path: &Path) -> Result<()> {
     let file = File::open(path)?;
     // Only what is on disk is forgotten.
     file.sync_all()?;

@@ -10,43 +10,43 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use plurix::net::Address;
 
-use crate::frames::Sizes;
-use crate::process::{Place, Process, Transport, Waiting};
-use crate::relay::{self, Way};
+use crate::link_emulator::{self, LinkConfig};
+use crate::message_sizes::MessageSizes;
+use crate::process::{Affinity, Process, Transport, WaitMode};
 use crate::roles::Role;
-use crate::rounds::{Latencies, Plan};
+use crate::timing::{Latencies, Plan};
 
 /// A server that was stopped goes on as before after this time.
-const SETTLED: Duration = Duration::from_millis(2);
+const SETTLE_TIME: Duration = Duration::from_millis(2);
 
 /// A stream socket of either kind.
 trait Socket: Read + Write {
-    fn prepare(&self, waiting: Waiting) -> io::Result<()>;
+    fn configure(&self, wait_mode: WaitMode) -> io::Result<()>;
 }
 
 impl Socket for UnixStream {
-    fn prepare(&self, waiting: Waiting) -> io::Result<()> {
-        self.set_nonblocking(waiting == Waiting::Spinning)
+    fn configure(&self, wait_mode: WaitMode) -> io::Result<()> {
+        self.set_nonblocking(wait_mode == WaitMode::Spinning)
     }
 }
 
 impl Socket for TcpStream {
-    fn prepare(&self, waiting: Waiting) -> io::Result<()> {
+    fn configure(&self, wait_mode: WaitMode) -> io::Result<()> {
         self.set_nodelay(true)?;
-        self.set_nonblocking(waiting == Waiting::Spinning)
+        self.set_nonblocking(wait_mode == WaitMode::Spinning)
     }
 }
 
 /// A connection that moves whole messages.
-pub(crate) struct Echo {
+pub(crate) struct EchoConnection {
     socket: Box<dyn Socket>,
-    sizes: Sizes,
+    sizes: MessageSizes,
     buffer: Vec<u8>,
 }
 
-impl Echo {
-    fn new(socket: Box<dyn Socket>, sizes: Sizes, waiting: Waiting) -> io::Result<Self> {
-        socket.prepare(waiting)?;
+impl EchoConnection {
+    fn new(socket: Box<dyn Socket>, sizes: MessageSizes, wait_mode: WaitMode) -> io::Result<Self> {
+        socket.configure(wait_mode)?;
         Ok(Self {
             socket,
             sizes,
@@ -55,13 +55,17 @@ impl Echo {
     }
 
     /// Connects to the server at `address`.
-    pub(crate) fn connect(address: &Address, sizes: Sizes, waiting: Waiting) -> Result<Self> {
+    pub(crate) fn connect(
+        address: &Address,
+        sizes: MessageSizes,
+        wait_mode: WaitMode,
+    ) -> Result<Self> {
         let socket: Box<dyn Socket> = match address {
             Address::Unix(path) => Box::new(UnixStream::connect(path)?),
             Address::Tcp(text) => Box::new(TcpStream::connect(text)?),
             Address::Any(_) => bail!("one place is measured"),
         };
-        Ok(Self::new(socket, sizes, waiting)?)
+        Ok(Self::new(socket, sizes, wait_mode)?)
     }
 
     /// Sends one message and takes the answer.
@@ -70,14 +74,14 @@ impl Echo {
         self.receive(self.sizes.reply)
     }
 
-    /// Takes `count` answers, of which `ahead` are always asked for.
-    pub(crate) fn stream(&mut self, count: u64, ahead: u64) -> io::Result<()> {
-        for _ in 0..ahead {
+    /// Takes `count` answers, of which `window` are always asked for.
+    pub(crate) fn stream(&mut self, count: u64, window: u64) -> io::Result<()> {
+        for _ in 0..window {
             self.send(self.sizes.request)?;
         }
-        for taken in 0..count {
+        for received in 0..count {
             self.receive(self.sizes.reply)?;
-            if taken + ahead < count {
+            if received + window < count {
                 self.send(self.sizes.request)?;
             }
         }
@@ -87,7 +91,7 @@ impl Echo {
     fn send(&mut self, bytes: usize) -> io::Result<()> {
         let mut sent = 0;
         while sent < bytes {
-            sent += again(|| self.socket.write(&self.buffer[sent..bytes]))?;
+            sent += retry(|| self.socket.write(&self.buffer[sent..bytes]))?;
         }
         Ok(())
     }
@@ -95,14 +99,14 @@ impl Echo {
     fn receive(&mut self, bytes: usize) -> io::Result<()> {
         let mut received = 0;
         while received < bytes {
-            received += again(|| self.socket.read(&mut self.buffer[received..bytes]))?;
+            received += retry(|| self.socket.read(&mut self.buffer[received..bytes]))?;
         }
         Ok(())
     }
 }
 
 /// Repeats an operation until the socket is ready. A blocking socket always is.
-fn again(mut operation: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
+fn retry(mut operation: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
     loop {
         match operation() {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -114,48 +118,48 @@ fn again(mut operation: impl FnMut() -> io::Result<usize>) -> io::Result<usize> 
 }
 
 /// The server in a process of its own, and a client of it.
-pub(crate) struct Floor {
+pub(crate) struct EchoBaseline {
     pub(crate) process: Process,
-    pub(crate) client: Echo,
+    pub(crate) client: EchoConnection,
 }
 
-impl Floor {
+impl EchoBaseline {
     pub(crate) fn start(
         directory: &Path,
         transport: Transport,
-        waiting: Waiting,
-        sizes: Sizes,
-        place: Place,
+        wait_mode: WaitMode,
+        sizes: MessageSizes,
+        affinity: Affinity,
     ) -> Result<Self> {
         let role = Role::Echo {
-            listen: transport.address(directory, "echo.sock"),
+            listen: transport.listen_address(directory, "echo.sock"),
             sizes,
-            waiting,
+            wait_mode,
         };
-        let mut process = Process::role(&role, place)?;
-        let address = process.line()?.parse()?;
-        let client = Echo::connect(&address, sizes, waiting)?;
+        let mut process = Process::spawn_role(&role, affinity)?;
+        let address = process.read_line()?.parse()?;
+        let client = EchoConnection::connect(&address, sizes, wait_mode)?;
         Ok(Self { process, client })
     }
 
     /// As [`start`](Self::start), with a server so far away.
-    pub(crate) fn start_far(sizes: Sizes, way: Way) -> Result<Self> {
-        let waiting = Waiting::Blocking;
+    pub(crate) fn start_remote(sizes: MessageSizes, link: LinkConfig) -> Result<Self> {
+        let wait_mode = WaitMode::Blocking;
         let role = Role::Echo {
             listen: "127.0.0.1:0".to_owned(),
             sizes,
-            waiting,
+            wait_mode,
         };
-        let mut process = Process::role(&role, Place::Anywhere)?;
-        let server = process.line()?.parse()?;
-        let address = Address::Tcp(relay::start(server, way)?.to_string());
-        let client = Echo::connect(&address, sizes, waiting)?;
+        let mut process = Process::spawn_role(&role, Affinity::Any)?;
+        let server = process.read_line()?.parse()?;
+        let address = Address::Tcp(link_emulator::start(server, link)?.to_string());
+        let client = EchoConnection::connect(&address, sizes, wait_mode)?;
         Ok(Self { process, client })
     }
 
     /// A round of `operation`, which asks the process `server`, and one of raw round trips. Each
     /// server is stopped while it is not its turn.
-    pub(crate) fn round<E>(
+    pub(crate) fn measure_round<E>(
         &mut self,
         server: &Process,
         plan: &Plan,
@@ -164,24 +168,24 @@ impl Floor {
     where
         anyhow::Error: From<E>,
     {
-        let ours = Latencies::take(plan.warm_up(), plan.round_trips, operation)?;
+        let measured = Latencies::measure(plan.warm_up(), plan.round_trips, operation)?;
         // It must sleep when it is stopped, and be asking again before somebody asks it, lest it take the pause for the
         // loss of a processor that others need.
-        std::thread::sleep(SETTLED);
+        std::thread::sleep(SETTLE_TIME);
         server.pause()?;
         self.process.resume()?;
-        let raw = Latencies::take(plan.warm_up(), plan.round_trips, || {
+        let raw = Latencies::measure(plan.warm_up(), plan.round_trips, || {
             self.client.round_trip()
         })?;
         self.process.pause()?;
         server.resume()?;
-        std::thread::sleep(SETTLED);
-        Ok((ours, raw))
+        std::thread::sleep(SETTLE_TIME);
+        Ok((measured, raw))
     }
 }
 
 /// Serves one client until it closes.
-pub(crate) fn serve(listen: &Address, sizes: Sizes, waiting: Waiting) -> Result<()> {
+pub(crate) fn serve(listen: &Address, sizes: MessageSizes, wait_mode: WaitMode) -> Result<()> {
     let socket: Box<dyn Socket> = match listen {
         Address::Unix(path) => {
             let listener = UnixListener::bind(path).context("cannot listen")?;
@@ -195,7 +199,7 @@ pub(crate) fn serve(listen: &Address, sizes: Sizes, waiting: Waiting) -> Result<
             Box::new(listener.accept()?.0)
         }
     };
-    let mut echo = Echo::new(socket, sizes, waiting)?;
+    let mut echo = EchoConnection::new(socket, sizes, wait_mode)?;
     while echo.receive(sizes.request).is_ok() {
         echo.send(sizes.reply)?;
     }

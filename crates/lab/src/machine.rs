@@ -11,7 +11,7 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use serde::Serialize;
 
 /// How long the machine is watched before anything is measured.
-const WATCH: Duration = Duration::from_millis(500);
+const LOAD_SAMPLE_TIME: Duration = Duration::from_millis(500);
 
 /// What a reader must know to judge the figures.
 #[derive(Debug, Clone, Serialize)]
@@ -25,12 +25,12 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    pub(crate) fn look() -> Result<Self> {
+    pub(crate) fn detect() -> Result<Self> {
         let kernel = read_to_string("/proc/sys/kernel/osrelease");
         Ok(Self {
-            processor: field("/proc/cpuinfo", "model name")?,
+            processor: read_proc_field("/proc/cpuinfo", "model name")?,
             processors: std::thread::available_parallelism()?.get(),
-            memory_gib: field("/proc/meminfo", "MemTotal")?
+            memory_gib: read_proc_field("/proc/meminfo", "MemTotal")?
                 .trim_end_matches(" kB")
                 .parse::<f64>()?
                 / f64::from(1 << 20),
@@ -38,7 +38,7 @@ impl Machine {
                 .context("cannot ask for the kernel's version")?
                 .trim()
                 .to_owned(),
-            busy: watch()?,
+            busy: sample_cpu_load()?,
         })
     }
 }
@@ -62,7 +62,7 @@ impl fmt::Display for Machine {
 }
 
 /// The value of the first line `name: value` of a file.
-fn field(path: &str, name: &str) -> Result<String> {
+fn read_proc_field(path: &str, name: &str) -> Result<String> {
     let text = read_to_string(path).with_context(|| format!("cannot read {path}"))?;
     let line = text.lines().find(|line| line.starts_with(name));
     let value = line.and_then(|line| line.split_once(':'));
@@ -73,15 +73,15 @@ fn field(path: &str, name: &str) -> Result<String> {
 }
 
 /// The share of processor time that somebody used, over a moment in which this process sleeps.
-fn watch() -> Result<f64> {
-    let (busy_before, before) = processor_time()?;
-    std::thread::sleep(WATCH);
-    let (busy, total) = processor_time()?;
+fn sample_cpu_load() -> Result<f64> {
+    let (busy_before, before) = cpu_ticks()?;
+    std::thread::sleep(LOAD_SAMPLE_TIME);
+    let (busy, total) = cpu_ticks()?;
     Ok((busy - busy_before) as f64 / (total - before).max(1) as f64)
 }
 
 /// Ticks used and ticks altogether, of all processors.
-fn processor_time() -> Result<(u64, u64)> {
+fn cpu_ticks() -> Result<(u64, u64)> {
     let text = read_to_string("/proc/stat").context("cannot read /proc/stat")?;
     let first = text.lines().next().unwrap_or_default();
     let ticks: Vec<u64> = first
@@ -97,12 +97,12 @@ fn processor_time() -> Result<(u64, u64)> {
 
 /// Touches `bytes` of memory and gives them back: memory that a virtual machine never used before
 /// costs ten times as much at its first touch.
-pub(crate) fn touch_memory(bytes: usize) {
+pub(crate) fn prefault_memory(bytes: usize) {
     black_box(vec![1u8; bytes]);
 }
 
 /// The processors that this program may use.
-static USABLE: LazyLock<Vec<usize>> = LazyLock::new(|| {
+static ALLOWED_CPUS: LazyLock<Vec<usize>> = LazyLock::new(|| {
     let all = sched_getaffinity(None).unwrap_or_default();
     (0..CpuSet::MAX_CPU)
         .filter(|cpu| all.is_set(*cpu))
@@ -110,33 +110,33 @@ static USABLE: LazyLock<Vec<usize>> = LazyLock::new(|| {
 });
 
 /// The system's number of processor `index` of those this program may use, counted round.
-pub(crate) fn processor(index: usize) -> Option<usize> {
-    let usable = &*USABLE;
-    usable.get(index.checked_rem(usable.len())?).copied()
+pub(crate) fn allowed_cpu(index: usize) -> Option<usize> {
+    let allowed = &*ALLOWED_CPUS;
+    allowed.get(index.checked_rem(allowed.len())?).copied()
 }
 
 /// Ties this thread, and those that it starts, to the processor with the system's number `cpu`.
 pub(crate) fn pin(cpu: usize) -> Result<()> {
-    let mut one = CpuSet::new();
-    one.set(cpu);
-    sched_setaffinity(None, &one).with_context(|| format!("cannot run on processor {cpu}"))
+    let mut cpus = CpuSet::new();
+    cpus.set(cpu);
+    sched_setaffinity(None, &cpus).with_context(|| format!("cannot run on processor {cpu}"))
 }
 
 /// Ties this thread, and those that it starts, to one processor until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Pinned(CpuSet);
+pub(crate) struct PinGuard(CpuSet);
 
-impl Pinned {
+impl PinGuard {
     /// To processor `index` of those this program may use.
-    pub(crate) fn to(index: usize) -> Result<Self> {
-        let cpu = processor(index).context("this process may use no processor")?;
+    pub(crate) fn new(index: usize) -> Result<Self> {
+        let cpu = allowed_cpu(index).context("this process may use no processor")?;
         let before = sched_getaffinity(None).context("cannot ask for the processors")?;
         pin(cpu)?;
         Ok(Self(before))
     }
 }
 
-impl Drop for Pinned {
+impl Drop for PinGuard {
     fn drop(&mut self) {
         // A thread that stays tied measures less well, and no worse than that.
         let _ = sched_setaffinity(None, &self.0);

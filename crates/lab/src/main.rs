@@ -16,23 +16,23 @@ mod benchmarks;
 mod disk;
 mod echo;
 mod etcd;
-mod figure;
-mod frames;
+mod link_emulator;
 mod machine;
+mod measurement;
+mod message_sizes;
+mod plurix_cli;
 mod process;
-mod program;
 mod redis;
-mod relay;
 mod roles;
-mod rounds;
 mod server_events;
+mod timing;
 
 use anyhow::{Result, bail};
 use clap::{Args, Parser, Subcommand};
 
 use benchmarks::{BENCHMARKS, Benchmark};
-use figure::{Figure, MARKDOWN_HEAD};
-use rounds::{Extent, Plan};
+use measurement::{MARKDOWN_HEADER, Measurement};
+use timing::{Plan, Scale};
 
 /// Measures Plurix against the floors of this machine.
 #[derive(Debug, Parser)]
@@ -41,11 +41,11 @@ struct Cli {
     #[command(subcommand)]
     command: Option<Command>,
     #[command(flatten)]
-    measure: Measure,
+    measure: MeasureArgs,
 }
 
 #[derive(Debug, Args)]
-struct Measure {
+struct MeasureArgs {
     /// Benchmarks to run: names from `lab list`, or `all`.
     names: Vec<String>,
     /// Few and short rounds: to see that it works, not how fast.
@@ -88,59 +88,59 @@ fn main() -> Result<()> {
     match cli.command {
         Some(Command::List) => {
             for benchmark in BENCHMARKS {
-                println!("{:<20} {}", benchmark.name, benchmark.what);
+                println!("{:<20} {}", benchmark.name, benchmark.description);
             }
             Ok(())
         }
         Some(Command::Play { role, processor }) => {
             processor.map_or(Ok(()), machine::pin)?;
-            role.play()
+            role.run()
         }
         None => measure(&cli.measure),
     }
 }
 
-fn measure(wished: &Measure) -> Result<()> {
-    let chosen = choose(&wished.names)?;
-    let machine = machine::Machine::look()?;
-    if !wished.json {
+fn measure(args: &MeasureArgs) -> Result<()> {
+    let selected = select_benchmarks(&args.names)?;
+    let machine = machine::Machine::detect()?;
+    if !args.json {
         println!("{machine}\n");
     }
-    if wished.markdown {
-        println!("{MARKDOWN_HEAD}");
+    if args.markdown {
+        println!("{MARKDOWN_HEADER}");
     }
-    machine::touch_memory(wished.plan(false).touch_bytes);
-    let mut figures = Vec::new();
-    for (benchmark, is_named) in chosen {
-        for figure in (benchmark.run)(&wished.plan(is_named))? {
-            if wished.markdown {
-                println!("{}", figure.markdown_row());
-            } else if !wished.json {
-                println!("{figure}\n");
+    machine::prefault_memory(args.plan(false).prefault_bytes);
+    let mut measurements = Vec::new();
+    for (benchmark, is_named) in selected {
+        for measurement in (benchmark.run)(&args.plan(is_named))? {
+            if args.markdown {
+                println!("{}", measurement.markdown_row());
+            } else if !args.json {
+                println!("{measurement}\n");
             }
-            figures.push(figure);
+            measurements.push(measurement);
         }
     }
-    if wished.json {
+    if args.json {
         let report = serde_json::json!({
             "machine": machine,
-            "quick": wished.quick,
-            "figures": figures,
+            "quick": args.quick,
+            "figures": measurements,
         });
         println!("{}", serde_json::to_string_pretty(&report)?);
-    } else if !wished.markdown {
-        summarise(&figures);
+    } else if !args.markdown {
+        print_summary(&measurements);
     }
     Ok(())
 }
 
-impl Measure {
+impl MeasureArgs {
     /// How much to do of a benchmark that was named, or that is one of all.
     fn plan(&self, is_named: bool) -> Plan {
         let mut plan = Plan::new(match (self.quick, is_named) {
-            (true, _) => Extent::Quick,
-            (false, false) => Extent::Short,
-            (false, true) => Extent::Full,
+            (true, _) => Scale::Quick,
+            (false, false) => Scale::Short,
+            (false, true) => Scale::Full,
         });
         if let Some(mib) = self.heap_mib {
             plan.heap_pages = (mib << 20) / plurix_wire::PAGE_BYTES as u64;
@@ -153,29 +153,29 @@ impl Measure {
 }
 
 /// The benchmarks, and whether each was named.
-fn choose(names: &[String]) -> Result<Vec<(&'static Benchmark, bool)>> {
+fn select_benchmarks(names: &[String]) -> Result<Vec<(&'static Benchmark, bool)>> {
     if names.is_empty() {
         bail!("name the benchmarks to run, or 'all'; 'lab list' shows them");
     }
-    let mut chosen = Vec::new();
+    let mut selected = Vec::new();
     for name in names {
         if name == "all" {
-            chosen.extend(BENCHMARKS.iter().map(|benchmark| (benchmark, false)));
+            selected.extend(BENCHMARKS.iter().map(|benchmark| (benchmark, false)));
             continue;
         }
         match BENCHMARKS.iter().find(|benchmark| benchmark.name == name) {
-            Some(benchmark) => chosen.push((benchmark, true)),
+            Some(benchmark) => selected.push((benchmark, true)),
             None => bail!("there is no benchmark '{name}'; 'lab list' shows them"),
         }
     }
-    Ok(chosen)
+    Ok(selected)
 }
 
-fn summarise(figures: &[Figure]) {
-    let missed: Vec<&str> = figures
+fn print_summary(measurements: &[Measurement]) {
+    let missed: Vec<&str> = measurements
         .iter()
-        .filter(|figure| figure.is_met() == Some(false))
-        .map(|figure| figure.name.as_str())
+        .filter(|measurement| measurement.meets_target() == Some(false))
+        .map(|measurement| measurement.name.as_str())
         .collect();
     if missed.is_empty() {
         println!("every target measured here is met");

@@ -13,11 +13,11 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::figure::Target;
-use crate::frames::Sizes;
-use crate::machine::processor;
+use crate::machine::allowed_cpu;
+use crate::measurement::Target;
+use crate::message_sizes::MessageSizes;
 use crate::roles::Role;
-use crate::server_events::{Ready, Taken};
+use crate::server_events::{CheckpointEvent, ReadyEvent};
 
 /// A process that speaks lines, and is killed when this is dropped.
 #[derive(Debug)]
@@ -30,17 +30,17 @@ pub(crate) struct Process {
 
 /// Which processor a process shall run on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Place {
-    Anywhere,
-    On(usize),
+pub(crate) enum Affinity {
+    Any,
+    Cpu(usize),
 }
 
 /// This program, in a role.
-pub(crate) fn command(role: &Role, place: Place) -> Result<Command> {
+pub(crate) fn role_command(role: &Role, affinity: Affinity) -> Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
     command.arg("play").arg(serde_json::to_string(role)?);
-    if let Place::On(index) = place
-        && let Some(cpu) = processor(index)
+    if let Affinity::Cpu(index) = affinity
+        && let Some(cpu) = allowed_cpu(index)
     {
         // The system's number: the role inherits the one processor that this thread may use.
         command.arg(format!("--processor={cpu}"));
@@ -50,12 +50,12 @@ pub(crate) fn command(role: &Role, place: Place) -> Result<Command> {
 
 impl Process {
     /// Starts this program in a role.
-    pub(crate) fn role(role: &Role, place: Place) -> Result<Self> {
-        Self::start(command(role, place)?)
+    pub(crate) fn spawn_role(role: &Role, affinity: Affinity) -> Result<Self> {
+        Self::spawn(role_command(role, affinity)?)
     }
 
     /// Starts any program.
-    pub(crate) fn start(mut command: Command) -> Result<Self> {
+    pub(crate) fn spawn(mut command: Command) -> Result<Self> {
         let mut child = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -71,7 +71,7 @@ impl Process {
     }
 
     /// The next line it says.
-    pub(crate) fn line(&mut self) -> Result<String> {
+    pub(crate) fn read_line(&mut self) -> Result<String> {
         let mut line = String::new();
         if self.output.read_line(&mut line)? == 0 {
             bail!("a process of the measurement ended early; its error stands above");
@@ -80,12 +80,12 @@ impl Process {
     }
 
     /// The next thing that it tells in a line of JSON.
-    fn event<T: DeserializeOwned>(&mut self) -> Result<T> {
-        parse(&self.line()?)
+    fn read_event<T: DeserializeOwned>(&mut self) -> Result<T> {
+        parse_event(&self.read_line()?)
     }
 
     /// Sends it a line.
-    pub(crate) fn tell(&mut self, line: &str) -> Result<()> {
+    pub(crate) fn send_line(&mut self, line: &str) -> Result<()> {
         let input = self.input.as_mut().context("its input is open")?;
         writeln!(input, "{line}").context("cannot speak to a process of the measurement")
     }
@@ -109,14 +109,14 @@ impl Process {
     }
 
     /// Closes its input, on which a server ends in order, and returns what else it says until then.
-    pub(crate) fn end(mut self) -> Result<Vec<String>> {
+    pub(crate) fn shutdown(mut self) -> Result<Vec<String>> {
         self.input = None;
-        let said = (&mut self.output).lines().collect::<Result<_, _>>()?;
+        let lines = (&mut self.output).lines().collect::<Result<_, _>>()?;
         let status = self.child.wait().context("cannot wait for a process")?;
         if !status.success() {
             bail!("a process of the measurement failed; its error stands above");
         }
-        Ok(said)
+        Ok(lines)
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {
@@ -133,7 +133,7 @@ impl Drop for Process {
     }
 }
 
-fn parse<T: DeserializeOwned>(line: &str) -> Result<T> {
+fn parse_event<T: DeserializeOwned>(line: &str) -> Result<T> {
     serde_json::from_str(line).with_context(|| format!("a page server said: {line}"))
 }
 
@@ -159,7 +159,7 @@ impl Transport {
     }
 
     /// For a reader.
-    pub(crate) fn what(self) -> &'static str {
+    pub(crate) fn description(self) -> &'static str {
         match self {
             Self::Shared => "shared memory",
             Self::Unix => "Unix socket alone",
@@ -168,7 +168,7 @@ impl Transport {
     }
 
     /// The socket that the raw round trip uses.
-    fn socket(self) -> &'static str {
+    fn socket_name(self) -> &'static str {
         match self {
             Self::Shared | Self::Unix => "Unix socket",
             Self::Tcp => "TCP",
@@ -176,13 +176,13 @@ impl Transport {
     }
 
     /// A raw round trip of such messages, for a reader.
-    pub(crate) fn round_trip(self, sizes: Sizes) -> String {
-        let (socket, request, reply) = (self.socket(), sizes.request, sizes.reply);
+    pub(crate) fn describe_round_trip(self, sizes: MessageSizes) -> String {
+        let (socket, request, reply) = (self.socket_name(), sizes.request, sizes.reply);
         format!("a raw round trip, {socket}, {request} + {reply} bytes")
     }
 
     /// `target`, for what stations choose by themselves.
-    pub(crate) fn target(self, target: Target) -> Target {
+    pub(crate) fn filter_target(self, target: Target) -> Target {
         match self {
             Self::Shared | Self::Tcp => target,
             Self::Unix => Target::None,
@@ -190,14 +190,14 @@ impl Transport {
     }
 
     /// How a station joins.
-    pub(crate) fn options(self) -> Options {
+    pub(crate) fn station_options(self) -> Options {
         let mut options = Options::default();
-        options.shared_memory = self == Self::Shared;
+        options.shm_transport = self == Self::Shared;
         options
     }
 
     /// Where to listen, for a server whose files are in `directory`.
-    pub(crate) fn address(self, directory: &Path, name: &str) -> String {
+    pub(crate) fn listen_address(self, directory: &Path, name: &str) -> String {
         match self {
             Self::Shared | Self::Unix => format!("unix:{}", directory.join(name).display()),
             Self::Tcp => "127.0.0.1:0".to_owned(),
@@ -207,14 +207,14 @@ impl Transport {
 
 /// How both sides wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Waiting {
+pub(crate) enum WaitMode {
     /// They ask the socket again and again.
     Spinning,
     /// They sleep until the kernel wakes them.
     Blocking,
 }
 
-impl Waiting {
+impl WaitMode {
     pub(crate) const ALL: [Self; 2] = [Self::Spinning, Self::Blocking];
 
     pub(crate) fn name(self) -> &'static str {
@@ -225,7 +225,7 @@ impl Waiting {
     }
 
     /// How long to ask a socket before sleeping.
-    pub(crate) fn spin(self) -> Duration {
+    pub(crate) fn spin_duration(self) -> Duration {
         match self {
             Self::Spinning => Duration::from_secs(10),
             Self::Blocking => Duration::ZERO,
@@ -235,35 +235,35 @@ impl Waiting {
 
 /// What a page server of a measurement is like.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct ServerKind {
+pub(crate) struct ServerConfig {
     pub(crate) transport: Transport,
     /// How long it asks its sockets before it sleeps; its default if `None`.
     pub(crate) spin: Option<Duration>,
     pub(crate) durable: bool,
-    pub(crate) place: Place,
+    pub(crate) affinity: Affinity,
     /// No checkpoints if `None`.
-    pub(crate) checkpoints: Option<CheckpointKind>,
+    pub(crate) checkpoints: Option<CheckpointConfig>,
     /// A station silent for longer is dropped; nobody, in the pauses of a measurement, if `None`.
-    pub(crate) silence: Option<Duration>,
+    pub(crate) failure_timeout: Option<Duration>,
     /// All pages are loaded after the start.
-    pub(crate) preloads: bool,
+    pub(crate) preload: bool,
 }
 
-impl Default for ServerKind {
+impl Default for ServerConfig {
     fn default() -> Self {
         Self {
             transport: Transport::Shared,
             spin: None,
             durable: false,
-            place: Place::Anywhere,
+            affinity: Affinity::Any,
             checkpoints: None,
-            silence: None,
-            preloads: false,
+            failure_timeout: None,
+            preload: false,
         }
     }
 }
 
-impl From<Transport> for ServerKind {
+impl From<Transport> for ServerConfig {
     fn from(transport: Transport) -> Self {
         Self {
             transport,
@@ -272,10 +272,10 @@ impl From<Transport> for ServerKind {
     }
 }
 
-impl From<CheckpointKind> for ServerKind {
-    fn from(kind: CheckpointKind) -> Self {
+impl From<CheckpointConfig> for ServerConfig {
+    fn from(config: CheckpointConfig) -> Self {
         Self {
-            checkpoints: Some(kind),
+            checkpoints: Some(config),
             ..Self::default()
         }
     }
@@ -284,23 +284,23 @@ impl From<CheckpointKind> for ServerKind {
 /// When the page server of a measurement takes checkpoints, and how. The last one it takes when it
 /// ends in order.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct CheckpointKind {
+pub(crate) struct CheckpointConfig {
     pub(crate) strategy: CheckpointStrategy,
     /// From one to the next; none by time if `None`.
-    pub(crate) every: Option<Duration>,
+    pub(crate) interval: Option<Duration>,
     /// One when so many pages have changed.
     pub(crate) changed_pages: Option<u64>,
-    pub(crate) compress: Compression,
+    pub(crate) compression: Compression,
 }
 
-impl CheckpointKind {
+impl CheckpointConfig {
     /// Only one at the end.
-    pub(crate) fn at_end(strategy: CheckpointStrategy) -> Self {
+    pub(crate) fn on_shutdown(strategy: CheckpointStrategy) -> Self {
         Self {
             strategy,
-            every: None,
+            interval: None,
             changed_pages: None,
-            compress: Compression::None,
+            compression: Compression::None,
         }
     }
 }
@@ -310,22 +310,24 @@ impl CheckpointKind {
 pub(crate) struct Server {
     pub(crate) process: Process,
     pub(crate) address: Address,
-    pub(crate) ready: Ready,
+    pub(crate) ready: ReadyEvent,
 }
 
 impl Server {
     /// Starts one that keeps its heap in `directory`, which no other server uses.
-    pub(crate) fn start(directory: &Path, kind: impl Into<ServerKind>) -> Result<Self> {
-        let kind = kind.into();
-        let role = Role::Serve {
+    pub(crate) fn start(directory: &Path, config: impl Into<ServerConfig>) -> Result<Self> {
+        let config = config.into();
+        let role = Role::PageServer {
             dir: directory.join("heap"),
-            listen: kind.transport.address(directory, "page-server.sock"),
-            kind,
+            listen: config
+                .transport
+                .listen_address(directory, "page-server.sock"),
+            config,
             peers: Vec::new(),
             address: None,
         };
-        let mut process = Process::role(&role, kind.place)?;
-        let ready: Ready = process.event()?;
+        let mut process = Process::spawn_role(&role, config.affinity)?;
+        let ready: ReadyEvent = process.read_event()?;
         // Beside the loopback address there is a Unix socket, which stations prefer; this one leads to the
         // same port.
         let address = ready.address.replace("127.0.0.1", "0.0.0.0").parse()?;
@@ -337,18 +339,18 @@ impl Server {
     }
 
     /// The next checkpoint that it takes.
-    pub(crate) fn checkpoint(&mut self) -> Result<Taken> {
-        self.process.event()
+    pub(crate) fn next_checkpoint(&mut self) -> Result<CheckpointEvent> {
+        self.process.read_event()
     }
 
     /// Waits until all pages are loaded; returns when they were.
-    pub(crate) fn preloaded_at_ns(&mut self) -> Result<u64> {
-        self.process.event()
+    pub(crate) fn wait_preloaded(&mut self) -> Result<u64> {
+        self.process.read_event()
     }
 
     /// Ends it in order; returns the checkpoints that it takes until then.
-    pub(crate) fn end(self) -> Result<Vec<Taken>> {
-        let said = self.process.end()?;
-        said.iter().map(|line| parse(line)).collect()
+    pub(crate) fn shutdown(self) -> Result<Vec<CheckpointEvent>> {
+        let lines = self.process.shutdown()?;
+        lines.iter().map(|line| parse_event(line)).collect()
     }
 }

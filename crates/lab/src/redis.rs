@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail};
 use plurix::net::Address;
 
 /// How long the server may take to listen.
-const START_MAX: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running redis-server.
 #[derive(Debug)]
@@ -32,13 +32,13 @@ impl Server {
         // The one that the system gives is free for the moment.
         let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
         let port = port.to_string();
-        let first = Self::start_with(directory, "redis-1.sock", &["--port", &port])?;
-        let Some(first) = first else {
+        let primary = Self::start_with(directory, "redis-1.sock", &["--port", &port])?;
+        let Some(primary) = primary else {
             return Ok(None);
         };
-        let of_first = ["--port", "0", "--replicaof", "127.0.0.1", &port];
-        let second = Self::start_with(directory, "redis-2.sock", &of_first)?;
-        Ok(Some([first, second.context("it was there just now")?]))
+        let replica_options = ["--port", "0", "--replicaof", "127.0.0.1", &port];
+        let replica = Self::start_with(directory, "redis-2.sock", &replica_options)?;
+        Ok(Some([primary, replica.context("it was there just now")?]))
     }
 
     fn start_with(directory: &Path, socket: &str, options: &[&str]) -> Result<Option<Self>> {
@@ -64,9 +64,9 @@ impl Server {
             started => started.context("cannot start redis-server")?,
         };
         let server = Self { child, socket };
-        let begun = Instant::now();
+        let start = Instant::now();
         while UnixStream::connect(&server.socket).is_err() {
-            if begun.elapsed() > START_MAX {
+            if start.elapsed() > START_TIMEOUT {
                 bail!(
                     "redis-server does not listen on {}",
                     server.socket.display()
@@ -108,10 +108,10 @@ impl Client {
             bail!("Redis is measured over its Unix socket, not {address}");
         };
         let stream = UnixStream::connect(path).context("cannot reach redis-server")?;
-        Ok(Self::on(stream))
+        Ok(Self::from_stream(stream))
     }
 
-    fn on(stream: UnixStream) -> Self {
+    fn from_stream(stream: UnixStream) -> Self {
         Self {
             stream: BufReader::new(stream),
             output: Vec::new(),
@@ -125,29 +125,29 @@ impl Client {
     pub(crate) fn increment(&mut self, counter: u64, pipelined: bool) -> Result<()> {
         let key = format!("counter:{counter}");
         loop {
-            self.command(&["WATCH", &key]);
+            self.queue_command(&["WATCH", &key]);
             if !pipelined {
                 self.send()?;
-                self.reply()?;
+                self.read_reply()?;
             }
-            self.command(&["GET", &key]);
+            self.queue_command(&["GET", &key]);
             self.send()?;
             if pipelined {
-                self.reply()?;
+                self.read_reply()?;
             }
-            let value = match self.reply()? {
+            let value = match self.read_reply()? {
                 Reply::Bulk(None) => 0,
                 Reply::Bulk(Some(digits)) => std::str::from_utf8(&digits)?.parse::<u64>()?,
                 other => bail!("Redis answers GET with {other:?}"),
             };
             let next = (value + 1).to_string();
-            self.command(&["MULTI"]);
-            self.command(&["SET", &key, &next]);
-            self.command(&["EXEC"]);
+            self.queue_command(&["MULTI"]);
+            self.queue_command(&["SET", &key, &next]);
+            self.queue_command(&["EXEC"]);
             self.send()?;
-            self.reply()?;
-            self.reply()?;
-            match self.reply()? {
+            self.read_reply()?;
+            self.read_reply()?;
+            match self.read_reply()? {
                 Reply::Array(Some(_)) => return Ok(()),
                 Reply::Array(None) | Reply::Bulk(None) => {}
                 other => bail!("Redis answers EXEC with {other:?}"),
@@ -157,15 +157,15 @@ impl Client {
 
     /// Waits until a replica has all that this client has written.
     pub(crate) fn wait_for_replica(&mut self) -> Result<()> {
-        self.command(&["WAIT", "1", "0"]);
+        self.queue_command(&["WAIT", "1", "0"]);
         self.send()?;
-        match self.reply()? {
+        match self.read_reply()? {
             Reply::Simple(replicas) if replicas != "0" => Ok(()),
             other => bail!("Redis answers WAIT with {other:?}"),
         }
     }
 
-    fn command(&mut self, words: &[&str]) {
+    fn queue_command(&mut self, words: &[&str]) {
         self.output
             .extend_from_slice(format!("*{}\r\n", words.len()).as_bytes());
         for word in words {
@@ -180,8 +180,8 @@ impl Client {
         Ok(())
     }
 
-    fn reply(&mut self) -> Result<Reply> {
-        let line = self.line()?;
+    fn read_reply(&mut self) -> Result<Reply> {
+        let line = self.read_line()?;
         let (kind, rest) = line
             .split_at_checked(1)
             .context("Redis sent an empty line")?;
@@ -201,13 +201,17 @@ impl Client {
             }),
             "*" => Reply::Array(match usize::try_from(length()?) {
                 Err(_) => None,
-                Ok(count) => Some((0..count).map(|_| self.reply()).collect::<Result<_>>()?),
+                Ok(count) => Some(
+                    (0..count)
+                        .map(|_| self.read_reply())
+                        .collect::<Result<_>>()?,
+                ),
             }),
             _ => bail!("Redis sent '{line}', which is no reply"),
         })
     }
 
-    fn line(&mut self) -> Result<String> {
+    fn read_line(&mut self) -> Result<String> {
         let mut line = String::new();
         if self.stream.read_line(&mut line)? == 0 {
             bail!("redis-server closed the connection");
@@ -223,24 +227,27 @@ mod tests {
     fn client(bytes: &[u8]) -> Client {
         let (stream, mut other) = UnixStream::pair().unwrap();
         other.write_all(bytes).unwrap();
-        Client::on(stream)
+        Client::from_stream(stream)
     }
 
     #[test]
-    fn replies_are_read_one_after_the_other() {
+    fn parses_consecutive_replies() {
         let mut client = client(b"+OK\r\n$-1\r\n$3\r\nabc\r\n*2\r\n:7\r\n$0\r\n\r\n*-1\r\n");
-        assert_eq!(client.reply().unwrap(), Reply::Simple("OK".into()));
-        assert_eq!(client.reply().unwrap(), Reply::Bulk(None));
-        assert_eq!(client.reply().unwrap(), Reply::Bulk(Some(b"abc".into())));
+        assert_eq!(client.read_reply().unwrap(), Reply::Simple("OK".into()));
+        assert_eq!(client.read_reply().unwrap(), Reply::Bulk(None));
+        assert_eq!(
+            client.read_reply().unwrap(),
+            Reply::Bulk(Some(b"abc".into()))
+        );
         let two = vec![Reply::Simple("7".into()), Reply::Bulk(Some(Vec::new()))];
-        assert_eq!(client.reply().unwrap(), Reply::Array(Some(two)));
-        assert_eq!(client.reply().unwrap(), Reply::Array(None));
+        assert_eq!(client.read_reply().unwrap(), Reply::Array(Some(two)));
+        assert_eq!(client.read_reply().unwrap(), Reply::Array(None));
     }
 
     #[test]
-    fn an_error_or_nonsense_is_an_error() {
-        assert!(client(b"-ERR no\r\n").reply().is_err());
-        assert!(client(b"?\r\n").reply().is_err());
-        assert!(client(b"\r\n").reply().is_err());
+    fn rejects_error_and_malformed_replies() {
+        assert!(client(b"-ERR no\r\n").read_reply().is_err());
+        assert!(client(b"?\r\n").read_reply().is_err());
+        assert!(client(b"\r\n").read_reply().is_err());
     }
 }

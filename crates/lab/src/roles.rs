@@ -8,25 +8,25 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use plurix::{
-    CheckpointOptions, Compression, Durability, Options, PageServer, ServerOptions, Station, Stop,
-    Transaction,
+    CheckpointOptions, Compression, Durability, Options, PageServer, ServerOptions, Station,
+    StopHandle, Transaction,
 };
 use plurix_apps::bank::SplitMix64;
 use plurix_wire::PAGE_BYTES;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use serde::{Deserialize, Serialize};
 
-use crate::benchmarks::{cells, lines, programs, recovery, team};
+use crate::benchmarks::{heap_layout, recovery, team, team_checkpoint, team_vs_threads};
 use crate::echo;
 use crate::etcd;
-use crate::frames::Sizes;
-use crate::process::{ServerKind, Waiting};
+use crate::message_sizes::MessageSizes;
+use crate::process::{ServerConfig, WaitMode};
 use crate::redis;
-use crate::rounds::monotonic_ns;
-use crate::server_events::{Ready, event_line};
+use crate::server_events::{ReadyEvent, event_line};
+use crate::timing::monotonic_ns;
 
 /// Longer than any pause of a measurement.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const DEFAULT_FAILURE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longer than any measurement.
 const NEVER: Duration = Duration::from_secs(24 * 3600);
 
@@ -34,10 +34,10 @@ const NEVER: Duration = Duration::from_secs(24 * 3600);
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Role {
     /// A page server; says its address, and each checkpoint that it takes.
-    Serve {
+    PageServer {
         dir: PathBuf,
         listen: String,
-        kind: ServerKind,
+        config: ServerConfig,
         /// All page servers, if there are several.
         #[serde(default)]
         peers: Vec<String>,
@@ -48,34 +48,34 @@ pub(crate) enum Role {
     /// A server that answers fixed messages with others; says its address.
     Echo {
         listen: String,
-        sizes: Sizes,
-        waiting: Waiting,
+        sizes: MessageSizes,
+        wait_mode: WaitMode,
     },
     /// A station that increments random counters for as long as it is told.
-    Increments(Counting),
+    CounterStation(CounterClient),
     /// A client of Redis that does the same.
-    RedisIncrements(Counting),
+    RedisClient(CounterClient),
     /// A client of etcd that does the same.
-    EtcdIncrements(Counting),
+    EtcdClient(CounterClient),
     /// A station that says when it began, when it had joined and when its commit was answered.
     FirstCommit(FirstCommit),
     /// A station that runs activities, of which those for it never end; says its number.
-    Sit {
+    TaskVictim {
         /// The page server.
         join: String,
     },
     /// A station of a team, of which the other one takes the times.
-    TeamAsked(team::Asked),
+    TeamResponder(team::Responder),
     /// A station of a team that runs a whole program; says how many nanoseconds that took.
-    ProgramMember(programs::Member),
+    ProgramMember(team_vs_threads::Member),
     /// A station of a team that takes recovery lines.
-    LineStation(lines::LineStation),
+    CheckpointStation(team_checkpoint::CheckpointStation),
     /// A process that only says when it began.
-    Nothing,
+    Noop,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Counting {
+pub(crate) struct CounterClient {
     /// Where a page server is, or Redis, or etcd.
     pub(crate) join: String,
     pub(crate) counters: u64,
@@ -87,7 +87,7 @@ pub(crate) struct Counting {
     /// Redis: until a replica has it, too.
     pub(crate) replicated: bool,
     /// A station: without shared memory.
-    pub(crate) socket_alone: bool,
+    pub(crate) socket_only: bool,
     /// A station: with many transactions in flight.
     pub(crate) submit: bool,
     /// A station: its number.
@@ -114,31 +114,31 @@ impl FromStr for Role {
 
 impl Role {
     /// Plays the role to its end.
-    pub(crate) fn play(self) -> Result<()> {
+    pub(crate) fn run(self) -> Result<()> {
         // Whatever happens to the measurement, nothing of it stays behind.
         set_parent_process_death_signal(Some(Signal::KILL))?;
         match self {
-            Self::Serve {
+            Self::PageServer {
                 dir,
                 listen,
-                kind,
+                config,
                 peers,
                 address,
-            } => serve(dir, &listen, kind, &peers, address.as_deref()),
+            } => serve(dir, &listen, config, &peers, address.as_deref()),
             Self::Echo {
                 listen,
                 sizes,
-                waiting,
-            } => echo::serve(&listen.parse()?, sizes, waiting),
-            Self::Increments(counting) => counting.run_station(),
-            Self::RedisIncrements(counting) => counting.run_redis_client(),
-            Self::EtcdIncrements(counting) => counting.run_etcd_client(),
+                wait_mode,
+            } => echo::serve(&listen.parse()?, sizes, wait_mode),
+            Self::CounterStation(client_config) => client_config.run_station(),
+            Self::RedisClient(client_config) => client_config.run_redis_client(),
+            Self::EtcdClient(client_config) => client_config.run_etcd_client(),
             Self::FirstCommit(first_commit) => first_commit.run(),
-            Self::Sit { join } => recovery::silence::sit(&join.parse()?),
-            Self::TeamAsked(asked) => asked.play(),
-            Self::ProgramMember(member) => member.play(),
-            Self::LineStation(station) => station.play(),
-            Self::Nothing => {
+            Self::TaskVictim { join } => recovery::task_takeover::run_victim(&join.parse()?),
+            Self::TeamResponder(responder) => responder.run(),
+            Self::ProgramMember(member) => member.run(),
+            Self::CheckpointStation(station) => station.run(),
+            Self::Noop => {
                 println!("{}", monotonic_ns());
                 Ok(())
             }
@@ -150,64 +150,68 @@ impl Role {
 fn serve(
     dir: PathBuf,
     listen: &str,
-    kind: ServerKind,
+    config: ServerConfig,
     peers: &[String],
     address: Option<&str>,
 ) -> Result<()> {
-    let began_at_ns = monotonic_ns();
+    let started_at_ns = monotonic_ns();
     let mut options = ServerOptions::new(dir, listen.parse()?);
     for peer in peers {
         options.servers.push(peer.parse()?);
     }
     options.address = address.map(str::parse).transpose()?;
     // A measurement may stop server or stations for a while.
-    options.failure_timeout = kind.silence.unwrap_or(SILENCE_MAX);
-    options.checkpoint = kind.checkpoints.map(|wished| {
-        let mut options = CheckpointOptions::new(wished.strategy);
-        options.every = wished.every.unwrap_or(NEVER);
-        let bytes = wished.changed_pages.map(|pages| pages * PAGE_BYTES as u64);
+    options.failure_timeout = config.failure_timeout.unwrap_or(DEFAULT_FAILURE_TIMEOUT);
+    options.checkpoint = config.checkpoints.map(|checkpoints| {
+        let mut options = CheckpointOptions::new(checkpoints.strategy);
+        options.interval = checkpoints.interval.unwrap_or(NEVER);
+        let bytes = checkpoints
+            .changed_pages
+            .map(|pages| pages * PAGE_BYTES as u64);
         options.changed_bytes = bytes.unwrap_or(u64::MAX);
         options
     });
-    options.compression = kind.checkpoints.map_or(Compression::None, |it| it.compress);
-    options.preload = kind.preloads;
-    options.spin = kind.spin.unwrap_or(options.spin);
-    if kind.durable {
+    options.compression = config
+        .checkpoints
+        .map_or(Compression::None, |it| it.compression);
+    options.preload = config.preload;
+    options.spin = config.spin.unwrap_or(options.spin);
+    if config.durable {
         options.durability = Durability::Durable;
     }
     let mut server = PageServer::open(options)?;
     let address = server.addresses().pop().context("a server listens")?;
-    let ready = Ready::new(address.to_string(), began_at_ns, server.started());
+    let ready = ReadyEvent::new(address.to_string(), started_at_ns, server.startup_info());
     println!("{}", serde_json::to_string(&ready)?);
-    server.on_notice(|notice| match event_line(&notice) {
+    server.on_event(|event| match event_line(&event) {
         Ok(line) => line.iter().for_each(|line| println!("{line}")),
         Err(error) => {
             eprintln!("error: {error}");
             std::process::exit(1);
         }
     });
-    stop_with_input(server.stop_handle());
+    stop_on_stdin_eof(server.stop_handle());
     Ok(server.run()?)
 }
 
 /// Ends the server in order once whoever started it closes its input.
-fn stop_with_input(stop: Arc<Stop>) {
+fn stop_on_stdin_eof(stop: Arc<StopHandle>) {
     std::thread::spawn(move || {
         let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
         stop.stop();
     });
 }
 
-impl Counting {
+impl CounterClient {
     fn run_station(self) -> Result<()> {
         let mut options = Options::default();
-        options.shared_memory = !self.socket_alone;
+        options.shm_transport = !self.socket_only;
         options.station = self.station;
         let mut station = Station::join(&self.join.parse()?, options)?;
-        cells::read_all(&mut station, self.first, self.counters)?;
+        heap_layout::read_all(&mut station, self.first, self.counters)?;
         let mut random = SplitMix64::new(self.seed);
         let increment = |station: &mut Station| {
-            let counter = cells::dense(self.first + random.below(self.counters));
+            let counter = heap_layout::dense_word(self.first + random.next_below(self.counters));
             let body = move |tx: &mut Transaction<'_>| {
                 *tx.get_mut(counter)? += 1;
                 Ok(())
@@ -220,39 +224,40 @@ impl Counting {
                 Ok(station.transaction(body)?)
             }
         };
-        self.take_orders(&mut station, increment, |station| Ok(station.flush()?))
+        self.run_rounds(&mut station, increment, |station| Ok(station.flush()?))
     }
 
     fn run_redis_client(self) -> Result<()> {
         let mut client = redis::Client::connect(&self.join.parse()?)?;
         let mut random = SplitMix64::new(self.seed);
         let increment = |client: &mut redis::Client| {
-            client.increment(random.below(self.counters), self.pipelined)?;
+            client.increment(random.next_below(self.counters), self.pipelined)?;
             match self.replicated {
                 true => client.wait_for_replica(),
                 false => Ok(()),
             }
         };
-        self.take_orders(&mut client, increment, |_| Ok(()))
+        self.run_rounds(&mut client, increment, |_| Ok(()))
     }
 
     fn run_etcd_client(self) -> Result<()> {
         let mut client = etcd::Client::connect(&self.join)?;
         let mut random = SplitMix64::new(self.seed);
-        let increment = |client: &mut etcd::Client| client.increment(random.below(self.counters));
-        self.take_orders(&mut client, increment, |_| Ok(()))
+        let increment =
+            |client: &mut etcd::Client| client.increment(random.next_below(self.counters));
+        self.run_rounds(&mut client, increment, |_| Ok(()))
     }
 
     /// For each number of milliseconds that is read, increments for so long, and says how often.
-    fn take_orders<C>(
+    fn run_rounds<C>(
         &self,
         client: &mut C,
         mut increment: impl FnMut(&mut C) -> Result<()>,
         mut finish: impl FnMut(&mut C) -> Result<()>,
     ) -> Result<()> {
         println!("ready");
-        for order in std::io::stdin().lock().lines() {
-            let end = Instant::now() + Duration::from_millis(order?.parse()?);
+        for line in std::io::stdin().lock().lines() {
+            let end = Instant::now() + Duration::from_millis(line?.parse()?);
             let mut done = 0u64;
             while Instant::now() < end {
                 increment(client)?;
@@ -271,17 +276,17 @@ impl FirstCommit {
             println!("ready");
             std::io::stdin().lock().read_line(&mut String::new())?;
         }
-        let began = monotonic_ns();
+        let started = monotonic_ns();
         let mut options = Options::default();
         options.station = self.station;
         let mut station = Station::join(&self.join.parse()?, options)?;
         let joined = monotonic_ns();
         station.transaction(|tx| {
-            *tx.get_mut(cells::dense(0))? += 1;
+            *tx.get_mut(heap_layout::dense_word(0))? += 1;
             Ok(())
         })?;
         let committed = monotonic_ns();
-        println!("{began} {joined} {committed}");
+        println!("{started} {joined} {committed}");
         std::io::stdout().flush()?;
         Ok(())
     }

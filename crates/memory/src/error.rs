@@ -5,8 +5,8 @@ use std::io;
 
 use plurix_wire::PageNumber;
 
-use crate::lending::LentRange;
-use crate::view::{Mechanism, PageRun};
+use crate::borrows::BorrowedRange;
+use crate::view::{Mechanism, PageRange};
 
 /// Why memory could not be set up or written out.
 #[derive(Debug, thiserror::Error)]
@@ -32,10 +32,10 @@ pub enum Error {
         source: io::Error,
     },
     /// A file is shorter than the part to be mapped; touching its end would kill the process.
-    #[error("cannot map {wanted} bytes of a file of {actual} bytes; allocate its blocks first")]
+    #[error("cannot map {requested} bytes of a file of {actual} bytes; allocate its blocks first")]
     FileTooShort {
         /// The length asked for, in bytes.
-        wanted: u64,
+        requested: u64,
         /// The file's length, in bytes.
         actual: u64,
     },
@@ -61,22 +61,22 @@ pub enum Error {
         source: io::Error,
     },
     /// The kernel would not open pages of a view to the program, or close them.
-    #[error("cannot change the access to {run} of a view")]
+    #[error("cannot change the access to {range} of a view")]
     Access {
         /// The pages at fault.
-        run: PageRun,
+        range: PageRange,
         /// The kernel's answer.
         source: io::Error,
     },
     /// The pages of a view differ in their access from one to the next more often than the kernel
     /// keeps account of.
     #[error(
-        "cannot change the access to {run} of a view: the process has too many mappings; \
+        "cannot change the access to {range} of a view: the process has too many mappings; \
          raise vm.max_map_count, or allow it userfaultfd, which needs none"
     )]
     TooManyMappings {
         /// The pages at fault.
-        run: PageRun,
+        range: PageRange,
         /// The kernel's answer.
         source: io::Error,
     },
@@ -88,13 +88,13 @@ pub enum Error {
     },
     /// Page faults cannot be caught, or have no stack to be handled on.
     #[error("cannot catch page faults in this process")]
-    Faults {
+    FaultSetup {
         /// The kernel's answer.
         source: io::Error,
     },
     /// The process at the other end of a ring wrote what no ring of ours says.
     #[error("the peer damaged the memory that it shares with this process")]
-    Ring,
+    CorruptRing,
     /// Stores to a mapped file may not have reached the disk; treat them all as lost.
     #[error("cannot write a mapped file to disk; what was stored since the last sync may be lost")]
     Sync {
@@ -138,16 +138,16 @@ pub enum AccessError {
         second: u64,
     },
     /// Bytes that were to be lent are lent already, and one of both is to be written.
-    #[error("cannot lend {wanted}: {lent} is lent; drop that first, or ask for other bytes")]
-    Lent {
+    #[error("cannot lend {requested}: {existing} is lent; drop that first, or ask for other bytes")]
+    AlreadyBorrowed {
         /// What was asked for.
-        wanted: LentRange,
+        requested: BorrowedRange,
         /// What is lent and overlaps it.
-        lent: LentRange,
+        existing: BorrowedRange,
     },
     /// A page is not open for this access, and no page fault will say so: its view is emulated.
     #[error("page {page} of an emulated view is not open for this access; open it, then repeat")]
-    Closed {
+    Protected {
         /// The first page of the access that is closed.
         page: PageNumber,
     },

@@ -39,7 +39,7 @@
 //!    and `Immutable` excludes interior mutability behind `&T`.
 //! 6. **Offsets are not trusted.** They may have been forged by a program's bug or read from heap
 //!    bytes, so each access checks bounds and alignment and returns a typed [`AccessError`].
-//! 7. **Several slices at a time** are lent by a [`Lender`], which borrows the heap exclusively for a while. It keeps
+//! 7. **Several slices at a time** are lent by a [`HeapSlices`], which borrows the heap exclusively for a while. It keeps
 //!    two that disagree apart at run time, by the same registry as a view (below).
 //!
 //! The pointers are also run under Miri and AddressSanitizer: an emulated back end replaces the
@@ -51,7 +51,7 @@
 //! A [`View`] is the memory of weak regions, where no transaction stands between the program and the
 //! bytes. It is mapped twice: the program works on one mapping, whose pages the protocol opens and
 //! closes, and the protocol on the other, the *alias*, which is always open. Touching what is closed
-//! raises a signal in the thread that does so, whose handler asks the protocol ([`Faults`]) and has
+//! raises a signal in the thread that does so, whose handler asks the protocol ([`FaultHandler`]) and has
 //! the instruction tried again:
 //!
 //! ```text
@@ -79,42 +79,43 @@
 //! emulated view closes nothing and says so, for simulation and Miri.
 //!
 //! Apart from all this are [`MappedFile`], a page server's log segment written by stores, [`Rings`], by
-//! which two processes of one host exchange bytes, [`peer_user`], which tells whose the other process is, [`hear_everything`], by which
+//! which two processes of one host exchange bytes, [`peer_uid`], which tells whose the other process is, [`enable_promiscuous_mode`], by which
 //! a socket hears a network,
-//! [`simd`], a loop for programs that compute, and two wishes: [`keep_freed_memory`] to the allocator, and
-//! [`ask_for_time_slices`] to the scheduler.
+//! [`simd`], a loop for programs that compute, and two wishes: [`retain_freed_memory`] to the allocator, and
+//! [`request_time_slice`] to the scheduler.
 
-mod allocator;
-mod common;
-mod diff;
+mod borrows;
 mod error;
-#[cfg(loom)]
-pub mod exploration;
 mod heap;
-mod lending;
+mod host_shared;
+mod malloc_tuning;
 mod mapped_file;
-mod pages;
-mod peer;
+#[cfg(loom)]
+pub mod model_check;
+mod peer_credentials;
+mod promiscuous;
+mod protocol_impls;
 mod ring;
 pub mod simd;
+mod simd_compare;
 mod sys;
 #[cfg(test)]
 mod testing;
 mod time_slice;
 mod view;
-mod wire_tap;
 
-pub use allocator::{keep_freed_memory, release_freed_memory};
-pub use common::{Arrival, CommonMemory, LockWord, Met, Wished};
+pub use borrows::{BorrowKind, Borrowed, BorrowedRange, Exclusive, Shared};
 pub use error::{AccessError, Error};
-pub use heap::{HeapMemory, Lender};
-pub use lending::{Exclusive, Lent, LentRange, Purpose, Shared};
+pub use heap::{HeapMemory, HeapSlices};
+pub use host_shared::{Arrival, BarrierResult, HostMemory, LockResult, LockWord};
+pub use malloc_tuning::{release_freed_memory, retain_freed_memory};
 pub use mapped_file::MappedFile;
-pub use peer::peer_user;
-pub use ring::{Rings, Wish};
-pub use sys::TrapFloor;
-pub use time_slice::ask_for_time_slices;
+pub use peer_credentials::peer_uid;
+pub use promiscuous::enable_promiscuous_mode;
+pub use ring::{Rings, WakeOn};
+pub use sys::TrapBaseline;
+pub use time_slice::request_time_slice;
 pub use view::{
-    Access, Addresses, Cell, Faults, Mechanism, Number, PageRun, View, ViewHandle, with_fault_stack,
+    Access, Cell, FaultHandler, FixedAddresses, Mechanism, Number, PageRange, View, ViewHandle,
+    with_fault_stack,
 };
-pub use wire_tap::hear_everything;

@@ -19,7 +19,7 @@ use crate::Error;
 use crate::sys::Mapping;
 
 /// So many bytes are written by a call of the system, which has not to clear and to map the pages before.
-const WRITTEN_BYTES_MIN: usize = 64 << 10;
+const PWRITE_BYTES_MIN: usize = 64 << 10;
 
 /// A mapped file of fixed length.
 pub struct MappedFile {
@@ -31,19 +31,19 @@ impl MappedFile {
     /// Maps the first `length` bytes of `file`, which is open for reading and writing and whose
     /// blocks are allocated.
     pub fn new(file: File, length: u64) -> Result<Self, Error> {
-        let refused = |source| Error::MapFile {
+        let to_error = |source| Error::MapFile {
             bytes: length,
             source,
         };
-        let actual = file.metadata().map_err(refused)?.len();
+        let actual = file.metadata().map_err(to_error)?.len();
         if actual < length {
             return Err(Error::FileTooShort {
-                wanted: length,
+                requested: length,
                 actual,
             });
         }
         // Fits: `sys` refuses to be built for less than 64 bits.
-        let mapping = Mapping::file(&file, length as usize).map_err(refused)?;
+        let mapping = Mapping::file(&file, length as usize).map_err(to_error)?;
         Ok(Self {
             mapping,
             file: Arc::new(file),
@@ -71,9 +71,9 @@ impl MappedFile {
     /// # Panics
     /// If the range leaves the file.
     pub fn write(&mut self, at: u64, bytes: &[u8]) {
-        let start = self.checked(at, bytes.len());
+        let start = self.checked_offset(at, bytes.len());
         // Where that fails, a store says why, or does it.
-        if bytes.len() >= WRITTEN_BYTES_MIN && self.file.write_all_at(bytes, at).is_ok() {
+        if bytes.len() >= PWRITE_BYTES_MIN && self.file.write_all_at(bytes, at).is_ok() {
             return;
         }
         // SAFETY: no reference into the mapping is ever handed out, so `bytes` lies elsewhere.
@@ -92,7 +92,10 @@ impl MappedFile {
             at.is_multiple_of(8),
             "only an aligned word is stored in one piece"
         );
-        let word = self.mapping.pointer(self.checked(at, 8)).cast::<u64>();
+        let word = self
+            .mapping
+            .pointer(self.checked_offset(at, 8))
+            .cast::<u64>();
         // SAFETY: the word lies in the mapping, which is page-aligned, and is aligned to 8 bytes;
         // the exclusive borrow keeps this process's other accesses away.
         let word = unsafe { AtomicU64::from_ptr(word) };
@@ -104,7 +107,7 @@ impl MappedFile {
     /// # Panics
     /// If the range leaves the file.
     pub fn read(&self, at: u64, buffer: &mut [u8]) {
-        let source = self.mapping.pointer(self.checked(at, buffer.len()));
+        let source = self.mapping.pointer(self.checked_offset(at, buffer.len()));
         // SAFETY: the range lies in the mapping and is initialised; the buffer lies elsewhere, for
         // no reference into the mapping is ever handed out; the shared borrow excludes writers.
         unsafe { source.copy_to_nonoverlapping(buffer.as_mut_ptr(), buffer.len()) }
@@ -121,7 +124,7 @@ impl MappedFile {
             .map_err(|source| Error::Sync { source })
     }
 
-    fn checked(&self, at: u64, length: usize) -> usize {
+    fn checked_offset(&self, at: u64, length: usize) -> usize {
         let inside = usize::try_from(at)
             .ok()
             .filter(|&at| self.mapping.contains(at, length));
@@ -143,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn stores_reach_the_file_and_come_back() {
+    fn writes_reach_file_and_can_be_read_back() {
         let mut mapped = mapped(10_000);
         mapped.write(9_990, b"0123456789");
         mapped.publish_u64(4096, 0x0102_0304_0506_0708);
@@ -157,13 +160,13 @@ mod tests {
     }
 
     #[test]
-    fn a_short_or_empty_file_is_refused() {
+    fn short_or_empty_file_is_rejected() {
         let file = tempfile::tempfile().unwrap();
         let error = MappedFile::new(file.try_clone().unwrap(), 1).err();
         assert!(matches!(
             error,
             Some(Error::FileTooShort {
-                wanted: 1,
+                requested: 1,
                 actual: 0
             })
         ));
@@ -174,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_the_file_panics() {
+    fn out_of_bounds_or_unaligned_write_panics() {
         let too_long = || mapped(4096).write(4090, b"0123456789");
         assert_panics("leave a file", too_long);
         assert_panics("aligned", || mapped(4096).publish_u64(4, 1));

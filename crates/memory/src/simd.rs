@@ -3,7 +3,7 @@
 
 #![allow(unsafe_code)]
 
-/// Rows of the tile that [`Fused`] keeps in registers.
+/// Rows of the tile that [`Fma`] keeps in registers.
 pub const TILE_ROWS: usize = 6;
 /// Columns of that tile.
 pub const TILE_COLUMNS: usize = 8;
@@ -11,9 +11,9 @@ pub const TILE_COLUMNS: usize = 8;
 /// Shows that this processor multiplies and adds vectors of four numbers by one instruction. A product is
 /// not rounded before it is added, as by [`f64::mul_add`].
 #[derive(Debug, Clone, Copy)]
-pub struct Fused(());
+pub struct Fma(());
 
-impl Fused {
+impl Fma {
     /// Asks the processor. Under Miri, it has no such instruction.
     #[must_use]
     pub fn detect() -> Option<Self> {
@@ -34,7 +34,7 @@ impl Fused {
         sums: &mut [[f64; TILE_COLUMNS]; TILE_ROWS],
     ) {
         #[cfg(target_arch = "x86_64")]
-        // SAFETY: a `Fused` is made only where the processor has AVX2 and FMA.
+        // SAFETY: a `Fma` is made only where the processor has AVX2 and FMA.
         unsafe {
             x86::add_products(a, b, sums);
         }
@@ -62,15 +62,15 @@ mod x86 {
     ) {
         let mut before = [[_mm256_setzero_pd(); 2]; TILE_ROWS];
         for (vectors, sums) in before.iter_mut().zip(&*sums) {
-            for (vector, four) in vectors.iter_mut().zip(sums.as_chunks::<4>().0) {
-                *vector = load(four);
+            for (vector, chunk) in vectors.iter_mut().zip(sums.as_chunks::<4>().0) {
+                *vector = load(chunk);
             }
         }
         // Nothing else looks at this copy, so that it can be registers.
         let mut tile = before;
         for (a, b) in a.iter().zip(b) {
-            let fours = b.as_chunks::<4>().0;
-            let (left, right) = (load(&fours[0]), load(&fours[1]));
+            let chunks = b.as_chunks::<4>().0;
+            let (left, right) = (load(&chunks[0]), load(&chunks[1]));
             // By index: of a loop over both, the compiler would leave the sums in memory.
             for (row, a) in a.iter().enumerate() {
                 let a = _mm256_set1_pd(*a);
@@ -80,18 +80,18 @@ mod x86 {
         }
         let after = tile;
         for (vectors, sums) in after.iter().zip(sums) {
-            for (vector, four) in vectors.iter().zip(sums.as_chunks_mut::<4>().0) {
+            for (vector, chunk) in vectors.iter().zip(sums.as_chunks_mut::<4>().0) {
                 // SAFETY: four numbers have the 32 bytes of the vector; the store needs no alignment.
-                unsafe { _mm256_storeu_pd(four.as_mut_ptr(), *vector) };
+                unsafe { _mm256_storeu_pd(chunk.as_mut_ptr(), *vector) };
             }
         }
     }
 
     #[inline]
     #[target_feature(enable = "avx")]
-    fn load(four: &[f64; 4]) -> __m256d {
+    fn load(chunk: &[f64; 4]) -> __m256d {
         // SAFETY: four numbers have the 32 bytes of the vector; the load needs no alignment.
-        unsafe { _mm256_loadu_pd(four.as_ptr()) }
+        unsafe { _mm256_loadu_pd(chunk.as_ptr()) }
     }
 }
 
@@ -100,8 +100,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sums_are_those_of_fused_steps_in_their_order() {
-        let Some(fused) = Fused::detect() else {
+    fn add_products_matches_sequential_mul_add() {
+        let Some(fused) = Fma::detect() else {
             return;
         };
         // Numbers whose sums depend on the order and on what is rounded.

@@ -4,14 +4,14 @@
 
 use std::time::Duration;
 
-/// Asks the scheduler for slices of `longest` for this thread, where others want its processor. It then runs more often, and
+/// Asks the scheduler for slices of `max_slice` for this thread, where others want its processor. It then runs more often, and
 /// no longer in all.
 ///
 /// Whoever waits for somebody, and offers the processor meanwhile, needs short ones: since Linux 6.18 an offer gives up
 /// what is left of a slice, some milliseconds as a rule, and who has made it comes back after others have had as much.
 ///
 /// Linux 6.12 and later grant it, from 0.1 ms on; elsewhere, and for threads with a real-time policy, nothing changes.
-pub fn ask_for_time_slices(longest: Duration) {
+pub fn request_time_slice(max_slice: Duration) {
     #[cfg(all(target_os = "linux", not(miri)))]
     {
         let size = size_of::<libc::sched_attr>() as u32;
@@ -19,7 +19,7 @@ pub fn ask_for_time_slices(longest: Duration) {
         let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
         let this_thread = 0;
         // SAFETY: the kernel writes `size` bytes at most, and `attributes` has as many.
-        let told = unsafe {
+        let result = unsafe {
             libc::syscall(
                 libc::SYS_sched_getattr,
                 this_thread,
@@ -28,12 +28,12 @@ pub fn ask_for_time_slices(longest: Duration) {
                 0,
             )
         };
-        let is_ordinary = attributes.sched_policy == libc::SCHED_OTHER as u32;
-        let longest = longest.as_nanos() as u64;
-        if told != 0 || !is_ordinary || attributes.sched_runtime <= longest {
+        let is_default_policy = attributes.sched_policy == libc::SCHED_OTHER as u32;
+        let max_slice = max_slice.as_nanos() as u64;
+        if result != 0 || !is_default_policy || attributes.sched_runtime <= max_slice {
             return;
         }
-        attributes.sched_runtime = longest;
+        attributes.sched_runtime = max_slice;
         // SAFETY: the kernel reads as many bytes as `size` in it says. A refusal changes nothing.
         let _ = unsafe {
             libc::syscall(
@@ -45,7 +45,7 @@ pub fn ask_for_time_slices(longest: Duration) {
         };
     }
     #[cfg(not(all(target_os = "linux", not(miri))))]
-    let _ = longest;
+    let _ = max_slice;
 }
 
 #[cfg(all(test, target_os = "linux", not(miri)))]
@@ -60,19 +60,19 @@ mod tests {
     }
 
     #[test]
-    fn slices_become_shorter_and_never_longer() {
+    fn time_slice_shrinks_but_never_grows() {
         let Some(before) = slice() else {
             plurix_skip::skip("time-slices", "the kernel does not report time slices");
             return;
         };
-        let wished = before / 4;
-        ask_for_time_slices(wished);
+        let requested = before / 4;
+        request_time_slice(requested);
         if slice() == Some(before) {
             plurix_skip::skip("time-slices", "the kernel ignores requested time slices");
             return;
         }
-        assert_eq!(slice(), Some(wished));
-        ask_for_time_slices(before);
-        assert_eq!(slice(), Some(wished));
+        assert_eq!(slice(), Some(requested));
+        request_time_slice(before);
+        assert_eq!(slice(), Some(requested));
     }
 }

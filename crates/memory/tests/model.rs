@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plurix_memory::{AccessError, HeapMemory};
-use plurix_wire::{LineNumber, PAGE_BYTES, PageBytes, PageNumber, WriteSet};
+use plurix_wire::{CacheLineNumber, PAGE_BYTES, PageBytes, PageNumber, WriteSet};
 use proptest::prelude::*;
 
 const PAGES: u32 = 4;
@@ -54,7 +54,7 @@ enum Step {
     Finish,
     /// The commit's way: own bytes aside, a foreign change beneath, own bytes back.
     Commit {
-        foreign: u8,
+        remote: u8,
     },
 }
 
@@ -96,7 +96,7 @@ fn step() -> impl Strategy<Value = Step> {
         6 => (offset(), bytes()).prop_map(|(offset, bytes)| Step::Overwrite { offset, bytes }),
         1 => Just(Step::Rollback),
         1 => Just(Step::Finish),
-        3 => (0..3u8).prop_map(|foreign| Step::Commit { foreign }),
+        3 => (0..3u8).prop_map(|remote| Step::Commit { remote }),
     ]
 }
 
@@ -116,13 +116,13 @@ impl Model {
     }
 
     fn byte(&self, at: u64) -> u8 {
-        self.now[&PageNumber::of(at).0][(at % 4096) as usize]
+        self.now[&PageNumber::containing(at).0][(at % 4096) as usize]
     }
 
     fn set(&mut self, at: u64, value: u8) {
         let page = self
             .now
-            .get_mut(&PageNumber::of(at).0)
+            .get_mut(&PageNumber::containing(at).0)
             .expect("the page is present");
         page[(at % 4096) as usize] = value;
     }
@@ -137,7 +137,7 @@ impl Model {
         if !offset.is_multiple_of(align as u64) {
             return Err(AccessError::Misaligned { offset, align });
         }
-        let pages = (offset..offset + length).map(PageNumber::of);
+        let pages = (offset..offset + length).map(PageNumber::containing);
         match pages
             .into_iter()
             .find(|page| !self.now.contains_key(&page.0))
@@ -147,13 +147,13 @@ impl Model {
         }
     }
 
-    fn note_read(&mut self, offset: u64, length: u64) {
+    fn record_read(&mut self, offset: u64, length: u64) {
         self.read
             .extend((offset..offset + length).map(|at| at / LINE));
     }
 
-    fn note_open(&mut self, offset: u64, length: u64) {
-        self.note_read(offset, length);
+    fn record_open(&mut self, offset: u64, length: u64) {
+        self.record_read(offset, length);
         self.saved
             .extend((offset..offset + length).map(|at| at / LINE));
     }
@@ -170,12 +170,12 @@ impl Model {
     }
 }
 
-struct Pair {
+struct Harness {
     heap: HeapMemory,
     model: Model,
 }
 
-impl Pair {
+impl Harness {
     fn run(&mut self, step: &Step) {
         let idle = self.model.is_idle();
         match step {
@@ -213,7 +213,7 @@ impl Pair {
                 self.heap.finish();
                 self.model.end(true);
             }
-            Step::Commit { foreign } => self.commit(*foreign),
+            Step::Commit { remote } => self.commit(*remote),
         }
     }
 
@@ -246,7 +246,7 @@ impl Pair {
         if let Ok(bytes) = bytes {
             let model = (offset..).take(count).map(|at| self.model.byte(at));
             assert!(model.eq(bytes.iter().copied()));
-            self.model.note_read(offset, count as u64);
+            self.model.record_read(offset, count as u64);
         }
     }
 
@@ -257,7 +257,7 @@ impl Pair {
             expected.map(|()| std::array::from_fn(|at| self.model.byte(offset + at as u64)));
         assert_eq!(word, model);
         if word.is_ok() {
-            self.model.note_read(offset, 8);
+            self.model.record_read(offset, 8);
         }
     }
 
@@ -267,7 +267,7 @@ impl Pair {
             Err(error) => assert_eq!(Err(error), expected),
             Ok(bytes) => {
                 assert_eq!(expected, Ok(()));
-                self.model.note_open(offset, count as u64);
+                self.model.record_open(offset, count as u64);
                 for &(at, value) in changes.iter().filter(|(at, _)| *at < count) {
                     bytes[at] = value;
                     self.model.set(offset + at as u64, value);
@@ -307,14 +307,14 @@ impl Pair {
                 .for_each(|(&at, v)| self.opened_word(at, v)),
             // The first was opened before the second turned out to be missing.
             (Err(error), Ok(())) if !matches!(error, AccessError::Overlap { .. }) => {
-                self.model.note_open(first, 4);
+                self.model.record_open(first, 4);
             }
             _ => {}
         }
     }
 
     fn opened_word(&mut self, offset: u64, value: u32) {
-        self.model.note_open(offset, 4);
+        self.model.record_open(offset, 4);
         for (at, byte) in (offset..).zip(value.to_ne_bytes()) {
             self.model.set(at, byte);
         }
@@ -332,7 +332,7 @@ impl Pair {
         }
     }
 
-    fn commit(&mut self, foreign: u8) {
+    fn commit(&mut self, remote: u8) {
         let set = self.heap.write_set();
         self.check_write_set(&set);
         self.heap.rollback();
@@ -342,23 +342,23 @@ impl Pair {
         self.check_bytes();
 
         // Somebody else changed lines that this transaction did not read.
-        let lines = [1, 3, 60].map(|line| line + LINE * u64::from(foreign));
+        let lines = [1, 3, 60].map(|line| line + LINE * u64::from(remote));
         let mut changed = BTreeSet::new();
         for line in lines
             .into_iter()
             .filter(|line| !self.model.read.contains(line))
         {
-            let page = PageNumber::of(line * LINE);
+            let page = PageNumber::containing(line * LINE);
             if self.heap.is_present(page) {
                 let offset = (line * LINE % 4096) as usize;
-                self.heap.write(page, offset, &[foreign; 64]);
+                self.heap.write(page, offset, &[remote; 64]);
                 changed.extend(line * LINE..(line + 1) * LINE);
             }
         }
         set.sections().for_each(|section| self.heap.apply(&section));
         self.model.now = after;
         for at in changed.difference(&self.model.blind.clone()) {
-            self.model.set(*at, foreign);
+            self.model.set(*at, remote);
         }
         self.model.end(true);
     }
@@ -369,9 +369,9 @@ impl Pair {
         let parsed = WriteSet::parse(set.as_bytes().clone()).expect("a write set is well formed");
         let mut sent = BTreeSet::new();
         for section in parsed.sections() {
-            for run in section.runs() {
-                let start = section.page().offset() + u64::from(run.offset);
-                for (at, &byte) in (start..).zip(run.bytes) {
+            for extent in section.extents() {
+                let start = section.page().offset() + u64::from(extent.offset);
+                for (at, &byte) in (start..).zip(extent.bytes) {
                     assert_eq!(byte, self.model.byte(at), "at {at}");
                     sent.insert(at);
                 }
@@ -379,7 +379,7 @@ impl Pair {
         }
         let mut needed = self.model.blind.clone();
         for line in &self.model.saved {
-            let page = PageNumber::of(line * LINE).0;
+            let page = PageNumber::containing(line * LINE).0;
             let differs = |at: &u64| {
                 let in_page = (at % 4096) as usize;
                 self.model.before[&page][in_page] != self.model.now[&page][in_page]
@@ -421,29 +421,32 @@ impl Pair {
             self.heap
                 .read_set()
                 .into_iter()
-                .flat_map(|read| read.lines.lines().map(move |line| (read.page, line as u32)))
-                .map(|(page, line)| LineNumber::new(page, line))
-                .eq(self.model.read.iter().map(|&l| LineNumber(l)))
+                .flat_map(|read| read
+                    .cache_lines
+                    .indices()
+                    .map(move |line| (read.page, line as u32)))
+                .map(|(page, line)| CacheLineNumber::new(page, line))
+                .eq(self.model.read.iter().map(|&l| CacheLineNumber(l)))
         );
         assert_eq!(self.heap.has_writes(), !self.model.saved.is_empty());
         assert_eq!(self.heap.is_idle(), self.model.is_idle());
         for page in (0..PAGES).map(PageNumber) {
-            let lines = self.heap.saved_lines(page).lines();
-            let lines = lines.map(|line| LineNumber::new(page, line as u32).0);
+            let lines = self.heap.saved_lines(page).indices();
+            let lines = lines.map(|line| CacheLineNumber::new(page, line as u32).0);
             let model = self.model.saved.iter().copied();
-            assert!(lines.eq(model.filter(|&line| LineNumber(line).page() == Some(page))));
+            assert!(lines.eq(model.filter(|&line| CacheLineNumber(line).page() == Some(page))));
         }
     }
 }
 
 fn compare(heap: HeapMemory, steps: &[Step]) {
-    let mut pair = Pair {
+    let mut harness = Harness {
         heap,
         model: Model::default(),
     };
     for step in steps {
-        pair.run(step);
-        pair.check();
+        harness.run(step);
+        harness.check();
     }
 }
 
@@ -464,13 +467,13 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn an_emulated_heap_does_what_the_model_does(steps in steps()) {
+    fn emulated_heap_matches_model(steps in steps()) {
         compare(HeapMemory::emulated(HEAP_BYTES).unwrap(), &steps);
     }
 
     #[test]
     #[cfg_attr(miri, ignore = "under Miri every heap is emulated")]
-    fn a_reserved_heap_does_what_the_model_does(steps in steps()) {
+    fn reserved_heap_matches_model(steps in steps()) {
         compare(HeapMemory::reserve(HEAP_BYTES).unwrap(), &steps);
     }
 }

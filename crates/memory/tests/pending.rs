@@ -18,16 +18,16 @@ enum Step {
         blind: Vec<(usize, u8)>,
         submit: bool,
     },
-    Foreign {
+    Remote {
         at: usize,
         value: u8,
         length: usize,
     },
     /// The oldest request is settled, with its bytes or without.
     Settle {
-        put: bool,
+        apply_to_base: bool,
     },
-    TakeBack,
+    RollbackPending,
     Evict {
         page: u32,
     },
@@ -44,9 +44,9 @@ fn step() -> impl Strategy<Value = Step> {
         6 => (changes(), changes(), prop::bool::weighted(0.8))
             .prop_map(|(changes, blind, submit)| Step::Run { changes, blind, submit }),
         4 => (at(), 0..4u8, 1..40usize)
-            .prop_map(|(at, value, length)| Step::Foreign { at, value, length }),
-        5 => prop::bool::weighted(0.8).prop_map(|put| Step::Settle { put }),
-        1 => Just(Step::TakeBack),
+            .prop_map(|(at, value, length)| Step::Remote { at, value, length }),
+        5 => prop::bool::weighted(0.8).prop_map(|apply_to_base| Step::Settle { apply_to_base }),
+        1 => Just(Step::RollbackPending),
         1 => (0..PAGES).prop_map(|page| Step::Evict { page }),
     ]
 }
@@ -64,23 +64,24 @@ struct Model {
 }
 
 impl Model {
-    fn seen(&self) -> Vec<u8> {
-        let mut seen = self.base.clone();
+    fn visible(&self) -> Vec<u8> {
+        let mut visible = self.base.clone();
         for (at, value) in self.in_flight.iter().flat_map(|(_, _, bytes)| bytes) {
-            seen[*at] = *value;
+            visible[*at] = *value;
         }
-        seen
+        visible
     }
 }
 
 fn bytes_of(writes: &WriteSet) -> Vec<(usize, u8)> {
     let sections = writes.sections().flat_map(|section| {
         let start = section.page().0 as usize * PAGE_BYTES;
-        section.runs().map(move |run| (start, run))
+        section.extents().map(move |extent| (start, extent))
     });
-    let bytes = sections.flat_map(|(start, run)| {
-        let first = start + usize::from(run.offset);
-        run.bytes
+    let bytes = sections.flat_map(|(start, extent)| {
+        let first = start + usize::from(extent.offset);
+        extent
+            .bytes
             .iter()
             .enumerate()
             .map(move |(i, byte)| (first + i, *byte))
@@ -107,12 +108,12 @@ fn run(heap: &mut HeapMemory, model: &mut Model, step: &Step) {
             }
             model.newest += 1;
             let sequence = CommitSequence(model.newest);
-            heap.pend(sequence, &writes);
+            heap.finish_pending(sequence, &writes);
             let bytes = bytes_of(&writes);
             model.in_flight.push_back((sequence, writes, bytes));
         }
-        Step::Foreign { at, value, length } => {
-            let (page, offset) = (PageNumber::of(*at as u64), at % PAGE_BYTES);
+        Step::Remote { at, value, length } => {
+            let (page, offset) = (PageNumber::containing(*at as u64), at % PAGE_BYTES);
             let mut builder = WriteSetBuilder::new();
             builder.push(page, offset, &vec![*value; *length]);
             let writes = builder.finish();
@@ -121,19 +122,19 @@ fn run(heap: &mut HeapMemory, model: &mut Model, step: &Step) {
                 model.base[at] = value;
             }
         }
-        Step::Settle { put } => {
+        Step::Settle { apply_to_base } => {
             if let Some((sequence, writes, _)) = model.in_flight.pop_front() {
                 let sections: Sections<'_> = writes.sections();
-                sections.for_each(|section| heap.keep(sequence, &section, *put));
-                if *put {
+                sections.for_each(|section| heap.settle(sequence, &section, *apply_to_base));
+                if *apply_to_base {
                     for (at, value) in bytes_of(&writes) {
                         model.base[at] = value;
                     }
                 }
             }
         }
-        Step::TakeBack => {
-            heap.take_back();
+        Step::RollbackPending => {
+            heap.rollback_pending();
             model.in_flight.clear();
         }
         Step::Evict { page } => {
@@ -152,7 +153,7 @@ fn run(heap: &mut HeapMemory, model: &mut Model, step: &Step) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(if cfg!(miri) { 4 } else { 512 }))]
     #[test]
-    fn what_is_seen_is_the_base_beneath_what_is_in_flight(
+    fn memory_equals_base_overlaid_with_in_flight_writes(
         steps in prop::collection::vec(step(), 1..40),
     ) {
         let mut heap = HeapMemory::emulated(HEAP_BYTES as u64).unwrap();
@@ -160,11 +161,11 @@ proptest! {
         let mut model = Model { base: vec![0; HEAP_BYTES], ..Model::default() };
         for step in &steps {
             run(&mut heap, &mut model, step);
-            let seen = model.seen();
+            let visible = model.visible();
             for page in 0..PAGES {
                 let start = page as usize * PAGE_BYTES;
                 let bytes = heap.page_bytes(PageNumber(page)).unwrap();
-                prop_assert_eq!(&bytes[..], &seen[start..start + PAGE_BYTES], "after {:?}", step);
+                prop_assert_eq!(&bytes[..], &visible[start..start + PAGE_BYTES], "after {:?}", step);
             }
         }
     }

@@ -50,7 +50,7 @@ impl Address {
     #[must_use]
     pub fn absolute(self) -> Self {
         match self {
-            Self::Unix(path) if crate::unix::name(&path).is_none() => {
+            Self::Unix(path) if crate::unix::abstract_name(&path).is_none() => {
                 Self::Unix(std::path::absolute(&path).unwrap_or(path))
             }
             Self::Any(addresses) => Self::Any(addresses.into_iter().map(Self::absolute).collect()),
@@ -59,14 +59,14 @@ impl Address {
     }
 
     /// The address of this machine in the network by which `self` is reached.
-    pub fn own_host(&self) -> io::Result<IpAddr> {
+    pub fn local_ip(&self) -> io::Result<IpAddr> {
         let text = match self {
             Self::Tcp(text) => text,
             Self::Any(addresses) => {
                 // One of another machine tells more than one of this.
-                let mut others = addresses.iter().filter(|address| !address.is_local());
-                let other = others.next().or_else(|| addresses.first());
-                return other.map_or(Ok(IpAddr::V4(Ipv4Addr::LOCALHOST)), Self::own_host);
+                let mut remote = addresses.iter().filter(|address| !address.is_local());
+                let other = remote.next().or_else(|| addresses.first());
+                return other.map_or(Ok(IpAddr::V4(Ipv4Addr::LOCALHOST)), Self::local_ip);
             }
             Self::Unix(_) => return Ok(IpAddr::V4(Ipv4Addr::LOCALHOST)),
         };
@@ -81,12 +81,14 @@ impl Address {
 
     /// The same with `host`, if it stands for all addresses of this machine: nobody else could use that.
     #[must_use]
-    pub fn at(self, host: IpAddr) -> Self {
+    pub fn with_default_host(self, host: IpAddr) -> Self {
         let Self::Tcp(text) = &self else {
             return self;
         };
         match text.parse::<SocketAddr>() {
-            Ok(all) if all.ip().is_unspecified() => SocketAddr::new(host, all.port()).into(),
+            Ok(wildcard) if wildcard.ip().is_unspecified() => {
+                SocketAddr::new(host, wildcard.port()).into()
+            }
             _ => self,
         }
     }
@@ -129,7 +131,7 @@ impl From<&Path> for Address {
 impl Address {
     /// Each of the places that it names.
     #[must_use]
-    pub fn into_all(self) -> Vec<Self> {
+    pub fn into_vec(self) -> Vec<Self> {
         match self {
             Self::Any(addresses) => addresses,
             one => vec![one],
@@ -152,11 +154,11 @@ impl FromStr for Address {
                     text: text.to_owned(),
                 })
             } else {
-                Ok(Self::Unix(decode(path)))
+                Ok(Self::Unix(percent_decode(path)))
             };
         }
         if text.starts_with(['/', '.']) {
-            return Ok(Self::Unix(decode(text)));
+            return Ok(Self::Unix(percent_decode(text)));
         }
         let error = || AddressError {
             text: text.to_owned(),
@@ -164,8 +166,8 @@ impl FromStr for Address {
         let (host, port) = text.rsplit_once(':').ok_or_else(error)?;
         let bare = host.trim_start_matches('[').trim_end_matches(']');
         let is_host = !bare.is_empty() && !bare.contains(',');
-        let named = is_host && (!bare.contains(':') || bare.parse::<IpAddr>().is_ok());
-        if !named || port.parse::<u16>().is_err() {
+        let is_valid_host = is_host && (!bare.contains(':') || bare.parse::<IpAddr>().is_ok());
+        if !is_valid_host || port.parse::<u16>().is_err() {
             return Err(error());
         }
         Ok(Self::Tcp(text.to_owned()))
@@ -173,7 +175,7 @@ impl FromStr for Address {
 }
 
 /// Reverses the encoding of a socket's path. Any other `%` is taken literally.
-fn decode(text: &str) -> PathBuf {
+fn percent_decode(text: &str) -> PathBuf {
     let mut parts = text.split('%');
     let mut path = Vec::from(parts.next().unwrap_or_default());
     for part in parts {
@@ -220,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_read_back() {
+    fn addresses_round_trip_through_text() {
         for text in [
             "127.0.0.1:7000",
             "[::1]:7000",
@@ -252,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_refused() {
+    fn rejects_invalid_addresses() {
         for text in [
             "",
             "host",

@@ -35,7 +35,7 @@ pub enum CredentialsError {
 impl Credentials {
     /// The keys in `dir`, and the secret beside them, if there is one.
     pub fn from_dir(dir: &Path) -> Result<Self, CredentialsError> {
-        let secret = dir.join(keys::SECRET);
+        let secret = dir.join(keys::SECRET_FILE);
         let secret = secret.exists().then(|| Secret::from_file(&secret));
         Ok(Self {
             secret: secret.transpose()?,
@@ -45,7 +45,7 @@ impl Credentials {
     }
 
     /// Whether a connection to `host` may be plain.
-    pub(crate) fn allow_plain(&self, host: IpAddr) -> bool {
+    pub(crate) fn allows_plaintext(&self, host: IpAddr) -> bool {
         let host = host.to_canonical();
         // The unspecified address leads to this machine, too.
         host.is_loopback() || host.is_unspecified() || self.insecure_plain

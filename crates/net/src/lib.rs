@@ -10,8 +10,8 @@ mod credentials;
 pub mod datagrams;
 pub mod handshake;
 pub mod keys;
+mod leader_discovery;
 mod listener;
-mod route;
 mod secret;
 mod spinner;
 mod tls;
@@ -26,12 +26,12 @@ pub use connection::{Connection, Traffic};
 pub use credentials::{Credentials, CredentialsError};
 pub use handshake::ConnectError;
 pub use keys::Keys;
+pub use leader_discovery::LeaderLocator;
 pub use listener::ListenError;
 pub use listener::Listener;
-pub use route::Route;
 pub use secret::{Secret, SecretError};
-pub use spinner::{GLANCES, Spinner};
+pub use spinner::{SHM_POLLS_PER_SOCKET_POLL, Spinner};
 pub use tls::TlsError;
 
 /// No wait is longer: more can be asked for, but not be added to a time.
-pub const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+pub const MAX_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);

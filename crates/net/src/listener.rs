@@ -25,10 +25,10 @@ pub enum ListenError {
     #[error(
         "{0} is no address of this machine; listen on one that 'ip address' shows, or on 0.0.0.0 for all"
     )]
-    Elsewhere(Address),
+    NotLocal(Address),
     /// A file that is no socket has the path. It is left as it is.
     #[error("{0} is a file and no socket; choose another path, or move the file away")]
-    NoSocket(Address),
+    NotASocket(Address),
     /// The kernel takes no such path.
     #[error("{0} is too long for a socket; choose a path of up to {SOCKET_PATH_MAX} bytes")]
     PathTooLong(Address),
@@ -84,12 +84,12 @@ impl Listener {
         };
         let listener = socket.map(|socket| Self { socket });
         let listener = listener.and_then(|it| it.set_nonblocking().map(|()| it));
-        listener.map_err(|source| ListenError::of(address.clone(), source))
+        listener.map_err(|source| ListenError::from_io(address.clone(), source))
     }
 
     /// The Unix sockets by which stations of this machine take the place of the TCP port of this listener,
     /// which halves the round trip. None if there is no TCP port; where one cannot be made, stations use TCP.
-    pub fn beside(&self) -> Vec<Self> {
+    pub fn bind_local_aliases(&self) -> Vec<Self> {
         let Socket::Tcp(socket) = &self.socket else {
             return Vec::new();
         };
@@ -103,13 +103,16 @@ impl Listener {
         }
         let paths = hosts
             .into_iter()
-            .map(|host| unix::beside(host, address.port()));
+            .map(|host| unix::alias_path(host, address.port()));
         let bound = paths.map(|path| Self::bind(&Address::Unix(path)));
         bound.filter_map(Result::ok).collect()
     }
 
     /// Whether these `credentials` are enough to listen on `address`.
-    pub fn check(address: &Address, credentials: &Credentials) -> Result<(), ListenError> {
+    pub fn check_credentials(
+        address: &Address,
+        credentials: &Credentials,
+    ) -> Result<(), ListenError> {
         if address.is_local() || credentials.keys.is_some() {
             Ok(())
         } else if !credentials.insecure_plain {
@@ -130,13 +133,13 @@ impl Listener {
     }
 
     /// The next station that has connected; `None` if there is none.
-    pub fn accept(&self, frame_max: usize) -> io::Result<Option<Connection>> {
+    pub fn accept(&self, max_frame_bytes: usize) -> io::Result<Option<Connection>> {
         let stream = match &self.socket {
             Socket::Unix(socket, path) => unix::accept(socket, path).map(Stream::Unix),
             Socket::Tcp(socket) => socket.accept().map(|(stream, _)| Stream::Tcp(stream)),
         };
         match stream {
-            Ok(stream) => Connection::new(stream, frame_max).map(Some),
+            Ok(stream) => Connection::new(stream, max_frame_bytes).map(Some),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
             Err(error) => Err(error),
         }
@@ -151,16 +154,16 @@ impl Listener {
 }
 
 impl ListenError {
-    fn of(address: Address, source: io::Error) -> Self {
+    fn from_io(address: Address, source: io::Error) -> Self {
         match (&address, source.kind()) {
             (Address::Unix(path), io::ErrorKind::AddrInUse)
-                if unix::name(path).is_none() && !unix::is_socket_file(path) =>
+                if unix::abstract_name(path).is_none() && !unix::is_socket_file(path) =>
             {
-                Self::NoSocket(address)
+                Self::NotASocket(address)
             }
             (Address::Unix(_), io::ErrorKind::InvalidInput) => Self::PathTooLong(address),
             (_, io::ErrorKind::AddrInUse) => Self::InUse(address),
-            (_, io::ErrorKind::AddrNotAvailable) => Self::Elsewhere(address),
+            (_, io::ErrorKind::AddrNotAvailable) => Self::NotLocal(address),
             _ => Self::Io { address, source },
         }
     }
@@ -178,7 +181,7 @@ impl AsFd for Listener {
 impl Drop for Listener {
     fn drop(&mut self) {
         if let Socket::Unix(_, path) = &self.socket
-            && unix::name(path).is_none()
+            && unix::abstract_name(path).is_none()
         {
             // Whoever finds the path gone or stale takes the same way; nothing depends on this.
             let _ = std::fs::remove_file(path);
@@ -191,31 +194,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_that_cannot_be_had_is_refused_with_what_to_do() {
+    fn bind_errors_name_the_address_and_a_remedy() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("thesis");
         std::fs::write(&file, "years of work").unwrap();
         let socket = dir.path().join("socket");
-        let of_path = |path: &std::path::Path| format!("unix:{}", path.display());
+        let unix_address = |path: &std::path::Path| format!("unix:{}", path.display());
         let listener = Listener::bind(&"127.0.0.1:0".parse().unwrap()).unwrap();
         let port = listener.address().unwrap().to_string();
-        let _living = Listener::bind(&Address::Unix(socket.clone())).unwrap();
+        let _listening = Listener::bind(&Address::Unix(socket.clone())).unwrap();
         for (address, remedy) in [
             (port, "end that process"),
-            (of_path(&socket), "end that process"),
+            (unix_address(&socket), "end that process"),
             // Of a network that is kept for examples.
             ("192.0.2.1:0".to_owned(), "0.0.0.0"),
-            (of_path(&file), "move the file away"),
-            (of_path(&dir.path().join("x".repeat(200))), "107 bytes"),
+            (unix_address(&file), "move the file away"),
+            (unix_address(&dir.path().join("x".repeat(200))), "107 bytes"),
             (
-                of_path(&dir.path().join("none/socket")),
+                unix_address(&dir.path().join("none/socket")),
                 "choose an address",
             ),
             ("no-such-host.invalid:0".to_owned(), "choose an address"),
         ] {
-            let refused = Listener::bind(&address.parse().unwrap()).unwrap_err();
-            let told = refused.to_string();
-            assert!(told.contains(&address) && told.contains(remedy), "{told}");
+            let error = Listener::bind(&address.parse().unwrap()).unwrap_err();
+            let message = error.to_string();
+            assert!(
+                message.contains(&address) && message.contains(remedy),
+                "{message}"
+            );
         }
         assert_eq!(std::fs::read(&file).unwrap(), b"years of work");
     }

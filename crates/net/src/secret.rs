@@ -9,7 +9,7 @@ use plurix_wire::handshake::{Nonce, Proof, transcript};
 use sha2::Sha256;
 
 /// Shorter secrets can be guessed from a recorded handshake.
-const BYTES_MIN: usize = 16;
+const MIN_SECRET_BYTES: usize = 16;
 
 /// A shared secret; never shown.
 #[derive(Clone, PartialEq, Eq)]
@@ -28,7 +28,9 @@ pub enum SecretError {
         source: std::io::Error,
     },
     /// The secret is too short.
-    #[error("the secret has {found} bytes, {BYTES_MIN} are needed; try: openssl rand -hex 32")]
+    #[error(
+        "the secret has {found} bytes, {MIN_SECRET_BYTES} are needed; try: openssl rand -hex 32"
+    )]
     TooShort {
         /// Its length.
         found: usize,
@@ -44,7 +46,7 @@ pub(crate) enum Side {
 
 /// What both sides of one handshake know, and nobody has seen in another one.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Shared<'a> {
+pub(crate) struct ProofContext<'a> {
     /// What the client drew.
     pub(crate) client: &'a Nonce,
     /// What the server drew.
@@ -52,14 +54,14 @@ pub(crate) struct Shared<'a> {
     /// The cluster served.
     pub(crate) cluster: ClusterId,
     /// What TLS gives the two ends of a connection to know; nothing without it.
-    pub(crate) channel: &'a [u8],
+    pub(crate) channel_binding: &'a [u8],
 }
 
 impl Secret {
     /// Takes the bytes as a secret.
     pub fn new(bytes: impl Into<Vec<u8>>) -> Result<Self, SecretError> {
         let bytes = bytes.into();
-        if bytes.len() < BYTES_MIN {
+        if bytes.len() < MIN_SECRET_BYTES {
             return Err(SecretError::TooShort { found: bytes.len() });
         }
         Ok(Self(bytes))
@@ -75,29 +77,29 @@ impl Secret {
     }
 
     /// What `side` shows to prove that it knows the secret.
-    pub(crate) fn proof(&self, side: Side, shared: Shared<'_>) -> Proof {
-        self.mac(side, shared).finalize().into_bytes().into()
+    pub(crate) fn proof(&self, side: Side, context: ProofContext<'_>) -> Proof {
+        self.mac(side, context).finalize().into_bytes().into()
     }
 
     /// Whether `proof` is that of `side`, compared in constant time.
-    pub(crate) fn verify(&self, side: Side, shared: Shared<'_>, proof: &Proof) -> bool {
-        self.mac(side, shared).verify_slice(proof).is_ok()
+    pub(crate) fn verify(&self, side: Side, context: ProofContext<'_>, proof: &Proof) -> bool {
+        self.mac(side, context).verify_slice(proof).is_ok()
     }
 
-    fn mac(&self, side: Side, shared: Shared<'_>) -> Hmac<Sha256> {
+    fn mac(&self, side: Side, context: ProofContext<'_>) -> Hmac<Sha256> {
         let side = match side {
             Side::Client => b"client",
             Side::Server => b"server",
         };
-        let Shared {
+        let ProofContext {
             client,
             server,
             cluster,
-            channel,
-        } = shared;
+            channel_binding,
+        } = context;
         let mut mac =
             Hmac::<Sha256>::new_from_slice(&self.0).expect("HMAC takes a key of any length");
-        mac.update(&transcript(side, client, server, cluster, channel));
+        mac.update(&transcript(side, client, server, cluster, channel_binding));
         mac
     }
 }

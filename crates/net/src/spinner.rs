@@ -32,180 +32,181 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use plurix_memory::ask_for_time_slices;
+use plurix_memory::request_time_slice;
 
-use super::FOREVER;
+use super::MAX_TIMEOUT;
 
 /// Most looks at a socket between two offers of the processor to others, and two looks at the
 /// clock.
-const LOOKS_MAX: u32 = 32;
+const MAX_POLLS_PER_YIELD: u32 = 32;
 /// Looks at shared memory, each with a pause, that take as long as one at a socket.
-pub const GLANCES: u32 = 5;
+pub const SHM_POLLS_PER_SOCKET_POLL: u32 = 5;
 /// An offer that nobody takes costs well below a microsecond; one that is taken, at least the
 /// other's looks at its socket.
-const TAKEN: Duration = Duration::from_micros(3);
+const CONTEXT_SWITCH_THRESHOLD: Duration = Duration::from_micros(3);
 /// Who keeps the processor for longer is computing, not waiting: the scheduler lets a computation go on
 /// for a millisecond or more, while sixteen who wait, and now and then have a transaction to run,
 /// give it back soon. (With 100 µs they took each other for computations, slept, and had 0.6 of the commits.)
-const SLICE: Duration = Duration::from_millis(1);
-/// The slices that one who waits among others asks for: less than [`SLICE`], so that an offer is not taken for one to somebody
+const CPU_BOUND_THRESHOLD: Duration = Duration::from_millis(1);
+/// The slices that one who waits among others asks for: less than [`CPU_BOUND_THRESHOLD`], so that an offer is not taken for one to somebody
 /// who computes.
-const WAITING_SLICE: Duration = Duration::from_micros(400);
+const CLIENT_TIME_SLICE: Duration = Duration::from_micros(400);
 /// Those of one for whom they wait; the scheduler grants no shorter ones.
-const SERVING_SLICE: Duration = Duration::from_micros(100);
+const SERVER_TIME_SLICE: Duration = Duration::from_micros(100);
 /// Offers that take at least so long are taken by a crowd: one who waits gives back the processor sooner.
-const CROWDED: Duration = Duration::from_micros(20);
+const CONTENDED_THRESHOLD: Duration = Duration::from_micros(20);
 /// So many more of them than others show that there is one all the time, and not only a disturbance.
-const CROWDED_OFFERS: u32 = 1000;
+const CONTENDED_YIELDS: u32 = 1000;
 /// A shorter one outweighs so many.
-const PER_SHORT_OFFER: u32 = 4;
+const SHORT_YIELD_WEIGHT: u32 = 4;
 /// How much longer than such a loss to sleep at once. With 64 it costs those who wait, and are
 /// taken for one who computes, more than it saves.
-const REST_PER_SLICE: u32 = 8;
+const BACKOFF_FACTOR: u32 = 8;
 /// How long to sleep at once after the processor was kept.
-const REST_MIN: Duration = Duration::from_millis(1);
+const MIN_BACKOFF: Duration = Duration::from_millis(1);
 /// How long at most: a machine that is quiet again is noticed by then, and on one that is not, one
 /// offer in this time is all that is lost.
-const REST_MAX: Duration = Duration::from_millis(256);
+const MAX_BACKOFF: Duration = Duration::from_millis(256);
 
 /// Decides for one thread that waits.
 #[derive(Debug)]
 pub struct Spinner {
     /// How long to ask in one wait, at most.
-    spin: Duration,
-    looks: u32,
+    max_spin: Duration,
+    polls_per_yield: u32,
     /// The last offer was taken by somebody who kept the processor.
-    kept: bool,
+    last_yield_slow: bool,
     /// The last wait was asked through to the end, for nothing.
-    in_vain: bool,
+    last_spin_timed_out: bool,
     /// The last offer cost a slice.
-    lost: Option<Duration>,
+    lost_time: Option<Duration>,
     /// Nothing is asked before this.
-    rested: Instant,
-    rest: Duration,
+    backoff_until: Instant,
+    backoff: Duration,
     /// How long at most.
-    rest_max: Duration,
+    max_backoff: Duration,
     /// The time slices that it asks for in a crowd.
-    slices: Duration,
+    time_slice: Duration,
     /// Offers that a crowd has taken, less those that nobody has or one; enough of them count once.
-    crowded: u32,
+    contention: u32,
 }
 
 impl Spinner {
-    /// One that asks for up to `spin` in each wait.
-    pub fn new(spin: Duration, now: Instant) -> Self {
+    /// One that asks for up to `max_spin` in each wait.
+    pub fn new(max_spin: Duration, now: Instant) -> Self {
         Self {
-            spin: spin.min(FOREVER),
-            looks: LOOKS_MAX,
-            kept: false,
-            in_vain: false,
-            lost: None,
-            rested: now,
-            rest: Duration::ZERO,
-            rest_max: REST_MAX,
-            slices: WAITING_SLICE,
-            crowded: 0,
+            max_spin: max_spin.min(MAX_TIMEOUT),
+            polls_per_yield: MAX_POLLS_PER_YIELD,
+            last_yield_slow: false,
+            last_spin_timed_out: false,
+            lost_time: None,
+            backoff_until: now,
+            backoff: Duration::ZERO,
+            max_backoff: MAX_BACKOFF,
+            time_slice: CLIENT_TIME_SLICE,
+            contention: 0,
         }
     }
 
     /// One that waits for questions, where others wait for the answers.
-    pub fn of_server(self) -> Self {
+    pub fn for_server(self) -> Self {
         Self {
-            slices: SERVING_SLICE,
+            time_slice: SERVER_TIME_SLICE,
             ..self
         }
     }
 
-    /// One that never sleeps at once for longer than `most`: for waits that many answers come to, of
+    /// One that never sleeps at once for longer than `max`: for waits that many answers come to, of
     /// which each would be late.
-    pub fn resting_at_most(self, most: Duration) -> Self {
+    pub fn with_max_backoff(self, max: Duration) -> Self {
         Self {
-            rest_max: most,
+            max_backoff: max,
             ..self
         }
     }
 
     /// Until when to ask in a wait that begins now; `begin` if not at all.
-    pub fn until(&self, begin: Instant) -> Instant {
-        if self.is_resting(begin) {
+    pub fn spin_deadline(&self, begin: Instant) -> Instant {
+        if self.is_backing_off(begin) {
             begin
         } else {
-            begin + self.spin
+            begin + self.max_spin
         }
     }
 
     /// Whether a wait at `now` sleeps at once, because others need the processor, or because the
     /// answer takes longer than one asks.
-    pub fn is_resting(&self, now: Instant) -> bool {
-        now < self.rested
+    pub fn is_backing_off(&self, now: Instant) -> bool {
+        now < self.backoff_until
     }
 
     /// The time for asking was over at `now`, and nothing had come.
-    pub fn asked_in_vain(&mut self, now: Instant) {
-        self.lost = None;
-        if std::mem::replace(&mut self.in_vain, true) {
+    pub fn on_spin_timeout(&mut self, now: Instant) {
+        self.lost_time = None;
+        if std::mem::replace(&mut self.last_spin_timed_out, true) {
             // Never for longer: the next thing that is waited for may be quick.
-            self.rested = now + REST_MIN;
+            self.backoff_until = now + MIN_BACKOFF;
         }
     }
 
     /// Something came while it was asked for.
-    pub fn found(&mut self) {
-        self.in_vain = false;
-        if let Some(lost) = self.lost.take() {
+    pub fn on_input(&mut self) {
+        self.last_spin_timed_out = false;
+        if let Some(lost_time) = self.lost_time.take() {
             // It had to wait for that slice.
-            self.sleep_from(Instant::now(), lost * REST_PER_SLICE);
+            self.back_off(Instant::now(), lost_time * BACKOFF_FACTOR);
         }
     }
 
-    /// From `now` on sleeps at once, for `least` or longer.
-    fn sleep_from(&mut self, now: Instant, least: Duration) {
-        self.rest = (self.rest * 2).max(least).min(self.rest_max);
-        self.rested = now + self.rest;
+    /// From `now` on sleeps at once, for `min` or longer.
+    fn back_off(&mut self, now: Instant, min: Duration) {
+        self.backoff = (self.backoff * 2).max(min).min(self.max_backoff);
+        self.backoff_until = now + self.backoff;
     }
 
     /// How often to look at the socket before the next offer.
-    pub fn looks(&self) -> u32 {
-        self.looks
+    pub fn polls_per_yield(&self) -> u32 {
+        self.polls_per_yield
     }
 
     /// Offers the processor to others; returns when it came back, or `None` if it is better to sleep now.
-    pub fn offer(&mut self) -> Option<Instant> {
+    pub fn yield_cpu(&mut self) -> Option<Instant> {
         let begin = Instant::now();
         thread::yield_now();
         let end = Instant::now();
-        let was_crowded = self.crowded == CROWDED_OFFERS;
-        let goes_on = self.offered(begin, end);
-        if self.crowded == CROWDED_OFFERS && !was_crowded {
-            ask_for_time_slices(self.slices);
+        let was_contended = self.contention == CONTENDED_YIELDS;
+        let keep_spinning = self.record_yield(begin, end);
+        if self.contention == CONTENDED_YIELDS && !was_contended {
+            request_time_slice(self.time_slice);
         }
-        goes_on.then_some(end)
+        keep_spinning.then_some(end)
     }
 
-    fn offered(&mut self, begin: Instant, end: Instant) -> bool {
-        let gone = end.saturating_duration_since(begin);
-        let before = std::mem::replace(&mut self.kept, gone >= SLICE);
-        if self.crowded < CROWDED_OFFERS {
-            self.crowded = match gone >= CROWDED && !self.kept {
-                true => self.crowded + 1,
-                false => self.crowded.saturating_sub(PER_SHORT_OFFER),
+    fn record_yield(&mut self, begin: Instant, end: Instant) -> bool {
+        let elapsed = end.saturating_duration_since(begin);
+        let previous_slow =
+            std::mem::replace(&mut self.last_yield_slow, elapsed >= CPU_BOUND_THRESHOLD);
+        if self.contention < CONTENDED_YIELDS {
+            self.contention = match elapsed >= CONTENDED_THRESHOLD && !self.last_yield_slow {
+                true => self.contention + 1,
+                false => self.contention.saturating_sub(SHORT_YIELD_WEIGHT),
             };
         }
-        self.lost = (self.kept && !before).then_some(gone);
-        if self.kept {
-            self.looks = 1;
+        self.lost_time = (self.last_yield_slow && !previous_slow).then_some(elapsed);
+        if self.last_yield_slow {
+            self.polls_per_yield = 1;
             // One who waits, too, may be slow for once; one who computes keeps it each time.
-            if before {
-                self.sleep_from(end, REST_MIN);
+            if previous_slow {
+                self.back_off(end, MIN_BACKOFF);
             }
-            return !before;
+            return !previous_slow;
         }
         // By halves, because a crowd is not on this processor all the time.
-        self.rest /= 2;
-        self.looks = if gone >= TAKEN {
+        self.backoff /= 2;
+        self.polls_per_yield = if elapsed >= CONTEXT_SWITCH_THRESHOLD {
             1
         } else {
-            (self.looks * 2).min(LOOKS_MAX)
+            (self.polls_per_yield * 2).min(MAX_POLLS_PER_YIELD)
         };
         true
     }
@@ -218,116 +219,123 @@ mod tests {
     const LONG: Duration = Duration::from_secs(1);
 
     #[test]
-    fn while_nobody_takes_the_processor_it_asks_to_the_end() {
+    fn spins_until_the_deadline_on_an_idle_cpu() {
         let now = Instant::now();
         let mut spinner = Spinner::new(LONG, now);
-        assert!(spinner.offered(now, now));
-        assert_eq!(spinner.until(now), now + LONG);
-        assert_eq!(spinner.looks(), LOOKS_MAX);
+        assert!(spinner.record_yield(now, now));
+        assert_eq!(spinner.spin_deadline(now), now + LONG);
+        assert_eq!(spinner.polls_per_yield(), MAX_POLLS_PER_YIELD);
     }
 
     #[test]
-    fn with_others_who_wait_it_takes_turns() {
-        let now = Instant::now();
-        let mut spinner = Spinner::new(LONG, now);
-        for _ in 0..20 {
-            assert!(spinner.offered(now, now + TAKEN));
-            assert_eq!(spinner.looks(), 1);
-        }
-        assert_eq!(spinner.until(now), now + LONG);
-        (0..20).for_each(|_| assert!(spinner.offered(now, now)));
-        assert_eq!(spinner.looks(), LOOKS_MAX);
-    }
-
-    #[test]
-    fn one_who_keeps_it_once_is_forgiven() {
+    fn yields_after_each_poll_when_other_threads_spin() {
         let now = Instant::now();
         let mut spinner = Spinner::new(LONG, now);
         for _ in 0..20 {
-            assert!(spinner.offered(now, now + SLICE));
-            assert!(spinner.offered(now, now + TAKEN));
+            assert!(spinner.record_yield(now, now + CONTEXT_SWITCH_THRESHOLD));
+            assert_eq!(spinner.polls_per_yield(), 1);
         }
-        assert_eq!(spinner.until(now), now + LONG);
+        assert_eq!(spinner.spin_deadline(now), now + LONG);
+        (0..20).for_each(|_| assert!(spinner.record_yield(now, now)));
+        assert_eq!(spinner.polls_per_yield(), MAX_POLLS_PER_YIELD);
     }
 
     #[test]
-    fn after_a_slice_for_which_something_waited_it_sleeps_for_several() {
+    fn single_slow_yield_causes_no_backoff() {
         let now = Instant::now();
         let mut spinner = Spinner::new(LONG, now);
-        assert!(spinner.offered(now, now + 4 * SLICE));
-        spinner.found();
-        let rest = 4 * SLICE * REST_PER_SLICE;
-        assert_eq!(spinner.rest, rest);
-        assert!(spinner.is_resting(now + rest) && !spinner.is_resting(now + 2 * rest));
+        for _ in 0..20 {
+            assert!(spinner.record_yield(now, now + CPU_BOUND_THRESHOLD));
+            assert!(spinner.record_yield(now, now + CONTEXT_SWITCH_THRESHOLD));
+        }
+        assert_eq!(spinner.spin_deadline(now), now + LONG);
     }
 
     #[test]
-    fn a_slice_for_which_nothing_waited_is_forgiven() {
+    fn backs_off_after_a_slow_yield_that_delayed_input() {
         let now = Instant::now();
         let mut spinner = Spinner::new(LONG, now);
-        assert!(spinner.offered(now, now + 4 * SLICE));
-        assert!(spinner.offered(now, now));
-        spinner.found();
-        assert!(spinner.offered(now, now + 4 * SLICE));
-        spinner.asked_in_vain(now);
-        spinner.found();
-        assert_eq!(spinner.until(now), now + LONG);
+        assert!(spinner.record_yield(now, now + 4 * CPU_BOUND_THRESHOLD));
+        spinner.on_input();
+        let backoff = 4 * CPU_BOUND_THRESHOLD * BACKOFF_FACTOR;
+        assert_eq!(spinner.backoff, backoff);
+        assert!(
+            spinner.is_backing_off(now + backoff) && !spinner.is_backing_off(now + 2 * backoff)
+        );
     }
 
     #[test]
-    fn the_more_offers_are_kept_the_longer_it_sleeps_within_bounds() {
+    fn slow_yield_that_delayed_no_input_causes_no_backoff() {
+        let now = Instant::now();
+        let mut spinner = Spinner::new(LONG, now);
+        assert!(spinner.record_yield(now, now + 4 * CPU_BOUND_THRESHOLD));
+        assert!(spinner.record_yield(now, now));
+        spinner.on_input();
+        assert!(spinner.record_yield(now, now + 4 * CPU_BOUND_THRESHOLD));
+        spinner.on_spin_timeout(now);
+        spinner.on_input();
+        assert_eq!(spinner.spin_deadline(now), now + LONG);
+    }
+
+    #[test]
+    fn backoff_grows_with_slow_yields_up_to_the_maximum() {
         let mut now = Instant::now();
         let mut spinner = Spinner::new(LONG, now);
-        spinner.offered(now, now + SLICE);
-        let mut rests = Vec::new();
+        spinner.record_yield(now, now + CPU_BOUND_THRESHOLD);
+        let mut backoffs = Vec::new();
         for _ in 0..20 {
-            assert!(!spinner.offered(now, now + SLICE));
-            now += SLICE;
-            assert_eq!(spinner.until(now), now);
-            rests.push(spinner.rested - now);
-            now = spinner.rested;
-            assert_eq!(spinner.until(now), now + LONG);
+            assert!(!spinner.record_yield(now, now + CPU_BOUND_THRESHOLD));
+            now += CPU_BOUND_THRESHOLD;
+            assert_eq!(spinner.spin_deadline(now), now);
+            backoffs.push(spinner.backoff_until - now);
+            now = spinner.backoff_until;
+            assert_eq!(spinner.spin_deadline(now), now + LONG);
         }
-        assert!(rests.is_sorted());
-        assert_eq!((rests[0], rests[19]), (REST_MIN, REST_MAX));
+        assert!(backoffs.is_sorted());
+        assert_eq!((backoffs[0], backoffs[19]), (MIN_BACKOFF, MAX_BACKOFF));
     }
 
     #[test]
-    fn once_the_machine_is_quiet_a_computation_costs_little() {
+    fn backoff_decays_when_the_cpu_is_idle() {
         let now = Instant::now();
         let mut spinner = Spinner::new(LONG, now);
         for _ in 0..20 {
-            spinner.offered(now, now + SLICE);
+            spinner.record_yield(now, now + CPU_BOUND_THRESHOLD);
         }
-        (0..20).for_each(|_| assert!(spinner.offered(now, now)));
-        spinner.offered(now, now + SLICE);
-        spinner.offered(now, now + SLICE);
-        assert_eq!(spinner.rested, now + SLICE + REST_MIN);
+        (0..20).for_each(|_| assert!(spinner.record_yield(now, now)));
+        spinner.record_yield(now, now + CPU_BOUND_THRESHOLD);
+        spinner.record_yield(now, now + CPU_BOUND_THRESHOLD);
+        assert_eq!(
+            spinner.backoff_until,
+            now + CPU_BOUND_THRESHOLD + MIN_BACKOFF
+        );
     }
 
     #[test]
-    fn what_takes_longer_than_one_asks_is_slept_for() {
+    fn backs_off_after_two_consecutive_spin_timeouts() {
         let now = Instant::now();
         let mut spinner = Spinner::new(LONG, now);
-        spinner.asked_in_vain(now);
-        spinner.found();
-        spinner.asked_in_vain(now);
-        assert!(!spinner.is_resting(now));
-        spinner.asked_in_vain(now);
-        assert!(spinner.is_resting(now) && !spinner.is_resting(now + REST_MIN));
+        spinner.on_spin_timeout(now);
+        spinner.on_input();
+        spinner.on_spin_timeout(now);
+        assert!(!spinner.is_backing_off(now));
+        spinner.on_spin_timeout(now);
+        assert!(spinner.is_backing_off(now) && !spinner.is_backing_off(now + MIN_BACKOFF));
     }
 
     #[test]
-    fn a_crowd_is_found_and_a_disturbance_is_none() {
+    fn detects_sustained_contention_but_not_short_bursts() {
         let now = Instant::now();
         let mut spinner = Spinner::new(LONG, now);
-        for _ in 0..CROWDED_OFFERS {
-            (0..PER_SHORT_OFFER).for_each(|_| assert!(spinner.offered(now, now + CROWDED)));
-            spinner.offered(now, now + TAKEN);
+        for _ in 0..CONTENDED_YIELDS {
+            (0..SHORT_YIELD_WEIGHT)
+                .for_each(|_| assert!(spinner.record_yield(now, now + CONTENDED_THRESHOLD)));
+            spinner.record_yield(now, now + CONTEXT_SWITCH_THRESHOLD);
         }
-        assert_eq!(spinner.crowded, 0);
-        (0..CROWDED_OFFERS).for_each(|_| assert!(spinner.offered(now, now + CROWDED)));
-        spinner.offered(now, now);
-        assert_eq!(spinner.crowded, CROWDED_OFFERS);
+        assert_eq!(spinner.contention, 0);
+        (0..CONTENDED_YIELDS)
+            .for_each(|_| assert!(spinner.record_yield(now, now + CONTENDED_THRESHOLD)));
+        spinner.record_yield(now, now);
+        assert_eq!(spinner.contention, CONTENDED_YIELDS);
     }
 }

@@ -18,7 +18,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use plurix_memory::{Rings, Wish};
+use plurix_memory::{Rings, WakeOn};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, IoSliceMut};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
@@ -35,11 +35,11 @@ const SEND_FLAGS: SendFlags = SendFlags::NOSIGNAL.union(SendFlags::DONTWAIT);
 
 /// A read that waits answers without anything after so long, for whoever has other duties, too.
 /// Set once: the kernel keeps it with the socket.
-const WAIT_MAX: Duration = Duration::from_millis(20);
+const READ_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// The system takes no more than this beyond what the network carries. What waits here can still change its way: a page
 /// server leaves pages to others while its own network is busy.
-const UNSENT_BYTES_MAX: u32 = 128 << 10;
+const MAX_UNSENT_BYTES: u32 = 128 << 10;
 /// An idle TCP connection ends about two minutes after its peer's host has vanished.
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(30))
@@ -53,7 +53,7 @@ pub(crate) enum Stream {
 }
 
 impl Stream {
-    fn prepare(&self) -> io::Result<()> {
+    fn configure(&self) -> io::Result<()> {
         match self {
             Self::Unix(stream) => stream.set_nonblocking(false)?,
             Self::Tcp(stream) => {
@@ -64,10 +64,10 @@ impl Stream {
                 // so a busy or suspended process is not affected.
                 SockRef::from(stream).set_tcp_keepalive(&KEEPALIVE)?;
                 // Systems that do not know it, as some sandboxes, send as well without.
-                let _ = SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+                let _ = SockRef::from(stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
             }
         }
-        Ok(set_socket_timeout(self, Timeout::Recv, Some(WAIT_MAX))?)
+        Ok(set_socket_timeout(self, Timeout::Recv, Some(READ_TIMEOUT))?)
     }
 }
 
@@ -106,17 +106,17 @@ pub(super) struct Transport {
     /// What enciphers all bytes that go through the socket, between machines that have keys.
     tls: Option<Box<Session>>,
     /// The peer has closed the socket; what it said before may still be in the rings.
-    has_ended: bool,
+    peer_closed: bool,
 }
 
 impl Transport {
     pub(super) fn new(stream: Stream) -> io::Result<Self> {
-        stream.prepare()?;
+        stream.configure()?;
         Ok(Self {
             stream,
             rings: None,
             tls: None,
-            has_ended: false,
+            peer_closed: false,
         })
     }
 
@@ -135,17 +135,17 @@ impl Transport {
         }
     }
 
-    pub(super) fn shares_memory(&self) -> bool {
+    pub(super) fn uses_shm(&self) -> bool {
         self.rings.is_some()
     }
 
     /// From here on all bytes go through `rings`.
-    pub(super) fn share(&mut self, rings: Rings) {
+    pub(super) fn attach_rings(&mut self, rings: Rings) {
         self.rings = Some(rings);
     }
 
     /// From here on all bytes pass through `session`.
-    pub(super) fn protect(&mut self, session: Session) {
+    pub(super) fn start_tls(&mut self, session: Session) {
         self.tls = Some(Box::new(session));
     }
 
@@ -157,19 +157,19 @@ impl Transport {
     /// Whether it is known without a system call that a read or, if something `is_sending`, a send
     /// would find something to do.
     #[inline]
-    pub(super) fn has_news(&self, is_sending: bool) -> bool {
-        self.has_ended
+    pub(super) fn is_ready(&self, is_sending: bool) -> bool {
+        self.peer_closed
             || self
                 .rings
                 .as_ref()
-                .is_some_and(|rings| rings.has_input() || is_sending && rings.has_room())
+                .is_some_and(|rings| rings.has_input() || is_sending && rings.has_space())
     }
 
     /// Takes what is there; zero if that is nothing. Asks the memory alone, if there is some: that
     /// does not tell that the peer has closed.
-    pub(super) fn look(&mut self, into: &mut [u8]) -> Result<usize, NetError> {
+    pub(super) fn poll_input(&mut self, into: &mut [u8]) -> Result<usize, NetError> {
         match self.rings {
-            Some(_) => self.pull(into),
+            Some(_) => self.read_ring(into),
             None => self.receive(into, Wait::Never),
         }
     }
@@ -182,75 +182,77 @@ impl Transport {
             }
             // The bare system call: that of the C library is a point of cancellation, which costs
             // a fifth of a look at an empty socket.
-            return received(recv(&self.stream, into, wait.flags()).map(|(count, _)| count));
+            return map_recv_result(recv(&self.stream, into, wait.flags()).map(|(count, _)| count));
         };
         match wait {
-            Wait::Never => self.listen(wait)?,
-            Wait::Short if !rings.doze(Wish::Input) => {}
+            Wait::Never => self.drain_wakeups(wait)?,
+            Wait::Short if !rings.prepare_to_sleep(WakeOn::Input) => {}
             Wait::Short => {
-                let heard = self.listen(wait);
-                self.rouse();
-                heard?;
+                let drained = self.drain_wakeups(wait);
+                self.mark_awake();
+                drained?;
             }
         }
-        self.pull(into)
+        self.read_ring(into)
     }
 
     /// Learns from the socket whether the peer has closed, if a look does not tell.
-    pub(super) fn notice_end(&mut self) -> Result<(), NetError> {
+    pub(super) fn check_closed(&mut self) -> Result<(), NetError> {
         match self.rings {
-            Some(_) => self.listen(Wait::Never),
+            Some(_) => self.drain_wakeups(Wait::Never),
             None => Ok(()),
         }
     }
 
     /// Takes from the socket what was sent to wake this side.
-    fn listen(&mut self, wait: Wait) -> Result<(), NetError> {
-        match received(recv(&self.stream, &mut [0; 64], wait.flags()).map(|(count, _)| count)) {
+    fn drain_wakeups(&mut self, wait: Wait) -> Result<(), NetError> {
+        match map_recv_result(
+            recv(&self.stream, &mut [0; 64], wait.flags()).map(|(count, _)| count),
+        ) {
             Ok(_) => Ok(()),
             Err(NetError::Closed) => {
-                self.has_ended = true;
+                self.peer_closed = true;
                 Ok(())
             }
             Err(error) => Err(error),
         }
     }
 
-    fn pull(&mut self, into: &mut [u8]) -> Result<usize, NetError> {
+    fn read_ring(&mut self, into: &mut [u8]) -> Result<usize, NetError> {
         let rings = self.rings.as_mut().expect("only called with memory");
         let count = rings.pull(into)?;
         if count == 0 {
             // What the peer said before it closed was in the rings before it closed.
-            return if self.has_ended {
+            return if self.peer_closed {
                 Err(NetError::Closed)
             } else {
                 Ok(0)
             };
         }
-        self.wake(Wish::InputOrRoom);
+        self.wake_peer(WakeOn::InputOrSpace);
         Ok(count)
     }
 
-    /// Sends `slices` as far as there is room; `None` if there is none. Through shared memory, what `can_wait`
+    /// Sends `slices` as far as there is room; `None` if there is none. Through shared memory, what `deferrable`
     /// wakes nobody who [dozes deeply](Self::doze), unless there was too little room.
     pub(super) fn send(
         &mut self,
         slices: &[IoSlice<'_>],
-        can_wait: bool,
+        deferrable: bool,
     ) -> Result<Option<usize>, NetError> {
         if let Some(rings) = &mut self.rings {
             let count = rings.push(slices.iter().map(|slice| &**slice))?;
-            let is_all = count == slices.iter().map(|slice| slice.len()).sum::<usize>();
-            self.wake(match can_wait && is_all {
-                true => Wish::Input,
-                false => Wish::Urgent,
+            let is_complete = count == slices.iter().map(|slice| slice.len()).sum::<usize>();
+            self.wake_peer(match deferrable && is_complete {
+                true => WakeOn::Input,
+                false => WakeOn::Urgent,
             });
             return Ok((count > 0).then_some(count));
         }
         if let Some(tls) = &mut self.tls {
             return tls.send(self.stream.as_fd(), slices);
         }
-        taken(match slices {
+        map_send_result(match slices {
             [slice] => send(&self.stream, slice, SEND_FLAGS),
             _ => {
                 let control = &mut SendAncillaryBuffer::default();
@@ -273,31 +275,31 @@ impl Transport {
     }
 
     /// Says that nothing follows, and sends no more.
-    pub(super) fn end(&mut self) -> io::Result<()> {
+    pub(super) fn shutdown_write(&mut self) -> io::Result<()> {
         if let Some(tls) = &mut self.tls {
-            tls.say_end(self.stream.as_fd());
+            tls.send_close_notify(self.stream.as_fd());
         }
         Ok(shutdown(&self.stream, Shutdown::Write)?)
     }
 
-    /// Wakes the peer if it sleeps and wants to be woken for what was `done`. A peer that has
+    /// Wakes the peer if it sleeps and wants to be woken for what was `event`. A peer that has
     /// closed is noticed by the next read, and one whose socket is full of wake-ups is awake.
-    fn wake(&self, done: Wish) {
+    fn wake_peer(&self, event: WakeOn) {
         if let Some(rings) = &self.rings
-            && rings.must_wake(done)
+            && rings.should_wake(event)
         {
             let _ = send(&self.stream, &[0], SEND_FLAGS);
         }
     }
 
     /// Sends `bytes` through the socket, and a descriptor with them.
-    pub(super) fn pass(&self, bytes: &[u8], descriptor: &OwnedFd) -> Result<(), NetError> {
+    pub(super) fn send_with_fd(&self, bytes: &[u8], descriptor: &OwnedFd) -> Result<(), NetError> {
         let descriptors = [descriptor.as_fd()];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         assert!(control.push(SendAncillaryMessage::ScmRights(&descriptors)));
         let slices = [IoSlice::new(bytes)];
-        match taken(sendmsg(&self.stream, &slices, &mut control, SEND_FLAGS))? {
+        match map_send_result(sendmsg(&self.stream, &slices, &mut control, SEND_FLAGS))? {
             Some(count) if count == bytes.len() => Ok(()),
             // Never with the few bytes of a handshake, unless the peer has stopped reading.
             _ => Err(NetError::Closed),
@@ -305,7 +307,7 @@ impl Transport {
     }
 
     /// Takes from the socket what is there, and a descriptor that came with it.
-    pub(super) fn receive_passed(
+    pub(super) fn receive_with_fd(
         &mut self,
         into: &mut [u8],
     ) -> Result<(usize, Option<OwnedFd>), NetError> {
@@ -318,34 +320,38 @@ impl Transport {
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let slices = &mut [IoSliceMut::new(into)];
         let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
-        let answer = recvmsg(&self.stream, slices, &mut control, flags);
-        let count = received(answer.map(|answer| answer.bytes))?;
-        let passed = control.drain().find_map(|message| match message {
+        let result = recvmsg(&self.stream, slices, &mut control, flags);
+        let count = map_recv_result(result.map(|result| result.bytes))?;
+        let fd = control.drain().find_map(|message| match message {
             RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
             _ => None,
         });
-        Ok((count, passed))
+        Ok((count, fd))
     }
 
-    /// Says that this side is about to sleep on its socket; returns whether it may. Whoever does so `deeply` is not woken
+    /// Says that this side is about to sleep on its socket; returns whether it may. Whoever does so `urgent_only` is not woken
     /// for what can wait.
-    pub(super) fn doze(&self, is_sending: bool, deeply: bool) -> bool {
-        let wish = match (is_sending, deeply) {
-            (true, _) => Wish::InputOrRoom,
-            (false, true) => Wish::Urgent,
-            (false, false) => Wish::Input,
+    pub(super) fn prepare_sleep(&self, is_sending: bool, urgent_only: bool) -> bool {
+        let wake_on = match (is_sending, urgent_only) {
+            (true, _) => WakeOn::InputOrSpace,
+            (false, true) => WakeOn::Urgent,
+            (false, false) => WakeOn::Input,
         };
-        !self.has_ended && self.rings.as_ref().is_none_or(|rings| rings.doze(wish))
+        !self.peer_closed
+            && self
+                .rings
+                .as_ref()
+                .is_none_or(|rings| rings.prepare_to_sleep(wake_on))
     }
 
     /// Says that this side is awake again.
-    pub(super) fn rouse(&self) {
-        self.rings.iter().for_each(Rings::rouse);
+    pub(super) fn mark_awake(&self) {
+        self.rings.iter().for_each(Rings::mark_awake);
     }
 
-    /// See [`Rings::peer_is_here`].
-    pub(super) fn peer_is_here(&self) -> Option<bool> {
-        self.rings.as_ref()?.peer_is_here()
+    /// See [`Rings::peer_shares_cpu`].
+    pub(super) fn peer_on_same_cpu(&self) -> Option<bool> {
+        self.rings.as_ref()?.peer_shares_cpu()
     }
 
     /// What a side that sleeps on the socket has to wait for.
@@ -363,7 +369,7 @@ impl Transport {
     /// Sleeps until there is something to read, or to send if something `is_sending`, or for
     /// `timeout`.
     pub(super) fn wait(&mut self, is_sending: bool, timeout: Duration) -> Result<(), NetError> {
-        if !self.doze(is_sending, false) {
+        if !self.prepare_sleep(is_sending, false) {
             return Ok(());
         }
         let timeout = Timespec::try_from(timeout).unwrap_or(Timespec {
@@ -372,9 +378,9 @@ impl Transport {
         });
         let flags = self.interest(is_sending);
         let woken = poll(&mut [PollFd::new(&self.stream, flags)], Some(&timeout));
-        self.rouse();
+        self.mark_awake();
         match woken {
-            Ok(_) | Err(Errno::INTR) => self.notice_end(),
+            Ok(_) | Err(Errno::INTR) => self.check_closed(),
             Err(error) => Err(NetError::Io(error.into())),
         }
     }
@@ -387,7 +393,7 @@ impl AsFd for Transport {
 }
 
 /// How much a read brought.
-pub(super) fn received(count: Result<usize, Errno>) -> Result<usize, NetError> {
+pub(super) fn map_recv_result(count: Result<usize, Errno>) -> Result<usize, NetError> {
     match count {
         Ok(0) | Err(Errno::CONNRESET) => Err(NetError::Closed),
         Ok(count) => Ok(count),
@@ -398,7 +404,7 @@ pub(super) fn received(count: Result<usize, Errno>) -> Result<usize, NetError> {
 }
 
 /// How much the socket took; `None` if it takes nothing now.
-fn taken(sent: Result<usize, Errno>) -> Result<Option<usize>, NetError> {
+fn map_send_result(sent: Result<usize, Errno>) -> Result<Option<usize>, NetError> {
     match sent {
         Ok(0) | Err(Errno::PIPE | Errno::CONNRESET) => Err(NetError::Closed),
         Ok(count) => Ok(Some(count)),

@@ -17,34 +17,34 @@ use std::os::unix::net::{self, UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use plurix_memory::peer_user;
+use plurix_memory::peer_uid;
 use socket2::{Domain, SockAddr, Socket, Type};
 
 use crate::address::SOCKET_PATH_MAX;
 
 /// Whoever is unknown in a container has this number there.
-const UNKNOWN_USER: u32 = 65534;
+const OVERFLOW_UID: u32 = 65534;
 
 /// The name of the socket beside a TCP port.
-pub(crate) fn beside(host: IpAddr, port: u16) -> PathBuf {
+pub(crate) fn alias_path(host: IpAddr, port: u16) -> PathBuf {
     format!("@plurix-{}", SocketAddr::new(host, port)).into()
 }
 
 /// Connects to the socket beside the TCP port at `address`, if that is one of this machine and user.
-pub(crate) fn connect_beside(address: SocketAddr, timeout: Duration) -> Option<UnixStream> {
-    let all = match address.ip() {
+pub(crate) fn connect_alias(address: SocketAddr, timeout: Duration) -> Option<UnixStream> {
+    let wildcard = match address.ip() {
         host if !host.is_loopback() => return None,
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
     };
     // Nobody else can have the port of one address while a server has that of all.
-    let mut hosts = [address.ip(), all].into_iter();
-    hosts.find_map(|host| connect(&beside(host, address.port()), timeout).ok())
+    let mut hosts = [address.ip(), wildcard].into_iter();
+    hosts.find_map(|host| connect(&alias_path(host, address.port()), timeout).ok())
 }
 
 /// Connects, waiting at most `timeout` if the backlog is full, as that of a stopped process can be.
-fn connect_within(path: &Path, timeout: Duration) -> io::Result<UnixStream> {
-    let (address, _directory) = address(path)?;
+fn connect_timeout(path: &Path, timeout: Duration) -> io::Result<UnixStream> {
+    let (address, _directory) = socket_address(path)?;
     let address = match address.as_abstract_name() {
         Some(name) => SockAddr::unix(OsStr::from_bytes(&[b"\0", name].concat()))?,
         None => SockAddr::unix(address.as_pathname().ok_or(io::ErrorKind::NotFound)?)?,
@@ -67,20 +67,20 @@ fn connect_within(path: &Path, timeout: Duration) -> io::Result<UnixStream> {
 }
 
 pub(crate) fn connect(path: &Path, timeout: Duration) -> io::Result<UnixStream> {
-    let stream = connect_within(path, timeout)?;
+    let stream = connect_timeout(path, timeout)?;
     if !is_trusted(path, &stream) {
-        let why = "it belongs to a process of another user";
-        return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
+        let reason = "it belongs to a process of another user";
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
     }
     Ok(stream)
 }
 
 /// Listens; a file left behind by a process that died is taken over.
 pub(crate) fn bind(path: &Path) -> io::Result<UnixListener> {
-    let (address, _directory) = address(path)?;
+    let (address, _directory) = socket_address(path)?;
     match UnixListener::bind_addr(&address) {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse && is_socket_file(path) => {
-            match connect_within(path, Duration::ZERO) {
+            match connect_timeout(path, Duration::ZERO) {
                 Err(refused) if refused.kind() == io::ErrorKind::ConnectionRefused => {
                     std::fs::remove_file(path)?;
                     UnixListener::bind_addr(&address)
@@ -95,7 +95,7 @@ pub(crate) fn bind(path: &Path) -> io::Result<UnixListener> {
 /// Whether there is a socket at `path`. To connect to another file fails as to the socket of a dead process.
 pub(crate) fn is_socket_file(path: &Path) -> bool {
     let file = std::fs::metadata(path);
-    name(path).is_none() && file.is_ok_and(|file| file.file_type().is_socket())
+    abstract_name(path).is_none() && file.is_ok_and(|file| file.file_type().is_socket())
 }
 
 /// The next that has connected and may.
@@ -109,15 +109,15 @@ pub(crate) fn accept(listener: &UnixListener, path: &Path) -> io::Result<UnixStr
 }
 
 /// The name of a socket that has no file.
-pub(crate) fn name(path: &Path) -> Option<&OsStr> {
+pub(crate) fn abstract_name(path: &Path) -> Option<&OsStr> {
     let name = path.as_os_str().as_bytes().strip_prefix(b"@");
     name.map(OsStr::from_bytes)
 }
 
 /// The socket address for `path`. A path that is too long for the kernel is shortened through a
 /// descriptor of its directory, which must stay open while the address is used.
-fn address(path: &Path) -> io::Result<(net::SocketAddr, Option<File>)> {
-    if let Some(name) = name(path) {
+fn socket_address(path: &Path) -> io::Result<(net::SocketAddr, Option<File>)> {
+    if let Some(name) = abstract_name(path) {
         return Ok((net::SocketAddr::from_abstract_name(name.as_bytes())?, None));
     }
     match path.parent().zip(path.file_name()) {
@@ -133,9 +133,9 @@ fn address(path: &Path) -> io::Result<(net::SocketAddr, Option<File>)> {
 
 /// Whether the process at the other end is of this user. A file's permissions have decided that already.
 fn is_trusted(path: &Path, stream: &UnixStream) -> bool {
-    let own = rustix::process::geteuid().as_raw();
-    let is_own = |user| user == own && user != UNKNOWN_USER;
-    name(path).is_none() || peer_user(stream).is_ok_and(is_own)
+    let own_uid = rustix::process::geteuid().as_raw();
+    let is_own = |user| user == own_uid && user != OVERFLOW_UID;
+    abstract_name(path).is_none() || peer_uid(stream).is_ok_and(is_own)
 }
 
 #[cfg(test)]
@@ -154,8 +154,8 @@ mod tests {
         Ok((listener, port))
     }
 
-    fn is_beside(host: &str, port: u16) -> bool {
-        connect_beside(
+    fn has_alias(host: &str, port: u16) -> bool {
+        connect_alias(
             SocketAddr::new(host.parse().unwrap(), port),
             Duration::from_secs(60),
         )
@@ -163,16 +163,16 @@ mod tests {
     }
 
     #[test]
-    fn the_socket_beside_a_port_leads_to_the_server_of_that_address_alone() {
+    fn alias_reaches_only_the_server_on_that_address() {
         let (listener, port) = listen("127.0.0.1").unwrap();
-        assert!(!is_beside("127.0.0.1", port), "there is none yet");
-        let beside = listener.beside();
-        assert!(is_beside("127.0.0.1", port));
+        assert!(!has_alias("127.0.0.1", port), "there is none yet");
+        let aliases = listener.bind_local_aliases();
+        assert!(has_alias("127.0.0.1", port));
         // Another server, or a tunnel, can have the same port there.
         drop(TcpListener::bind(("127.0.0.2", port)).unwrap());
-        assert!(!is_beside("127.0.0.2", port));
-        drop(beside);
-        assert!(!is_beside("127.0.0.1", port), "it ends with the server");
+        assert!(!has_alias("127.0.0.2", port));
+        drop(aliases);
+        assert!(!has_alias("127.0.0.1", port), "it ends with the server");
     }
 
     #[test]
@@ -189,18 +189,18 @@ mod tests {
     }
 
     #[test]
-    fn a_server_of_all_addresses_is_found_by_each() {
-        for (all, hosts) in [
+    fn wildcard_alias_is_reachable_via_any_loopback_address() {
+        for (wildcard, hosts) in [
             ("0.0.0.0", ["127.0.0.1", "127.0.1.1"]),
             ("[::]", ["::1", "127.0.0.1"]),
         ] {
-            let Ok((listener, port)) = listen(all) else {
-                plurix_skip::skip("ipv6", format!("cannot listen on {all}"));
+            let Ok((listener, port)) = listen(wildcard) else {
+                plurix_skip::skip("ipv6", format!("cannot listen on {wildcard}"));
                 continue;
             };
-            let _beside = listener.beside();
+            let _aliases = listener.bind_local_aliases();
             for host in hosts {
-                assert!(is_beside(host, port), "{all} by {host}");
+                assert!(has_alias(host, port), "{wildcard} by {host}");
             }
         }
     }

@@ -28,18 +28,18 @@ type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
 const OUTBOX: &str = "receipts";
 const ACCOUNTS: &str = "accounts";
 /// What is in the first account at the beginning.
-const WEALTH: u64 = 1 << 40;
+const INITIAL_BALANCE: u64 = 1 << 40;
 /// Payments between two deliveries.
-const PAYMENTS: u64 = 10;
+const PAYMENTS_PER_DELIVERY: u64 = 10;
 /// Time from one kill to the next, at least.
-const PEACE: Duration = Duration::from_millis(150);
+const MIN_KILL_INTERVAL: Duration = Duration::from_millis(150);
 
 fn main() -> Result<()> {
     let arguments: Vec<String> = env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match arguments[..] {
-        ["serve", dir] => serve(&Place(dir.into())),
-        ["work", dir] => work(&Place(dir.into())),
+        ["serve", dir] => serve(&Paths(dir.into())),
+        ["work", dir] => work(&Paths(dir.into())),
         [] => supervise(3),
         [seconds] => supervise(seconds.parse()?),
         _ => Err("usage: receipts [SECONDS]".into()),
@@ -47,9 +47,9 @@ fn main() -> Result<()> {
 }
 
 /// Where everything is.
-struct Place(PathBuf);
+struct Paths(PathBuf);
 
-impl Place {
+impl Paths {
     fn address(&self) -> Result<Address> {
         Ok(format!("unix:{}", self.0.join("socket").display()).parse()?)
     }
@@ -59,20 +59,20 @@ impl Place {
     }
 
     /// Once this exists, nothing more is paid.
-    fn stop(&self) -> PathBuf {
+    fn stop_file(&self) -> PathBuf {
         self.0.join("stop")
     }
 }
 
-fn serve(place: &Place) -> Result<()> {
-    let options = ServerOptions::new(place.0.join("heap"), place.address()?);
+fn serve(paths: &Paths) -> Result<()> {
+    let options = ServerOptions::new(paths.0.join("heap"), paths.address()?);
     Ok(PageServer::open(options)?.run()?)
 }
 
 /// Joins as soon as there is a page server.
-fn join(place: &Place) -> Result<Station> {
+fn join(paths: &Paths) -> Result<Station> {
     loop {
-        match Station::join(&place.address()?, Options::default()) {
+        match Station::join(&paths.address()?, Options::default()) {
             Err(error) if matches!(error.kind(), ErrorKind::Connect(_)) => {
                 thread::sleep(Duration::from_millis(5));
             }
@@ -82,15 +82,15 @@ fn join(place: &Place) -> Result<Station> {
 }
 
 /// Pays and delivers receipts, until it is stopped, or killed.
-fn work(place: &Place) -> Result<()> {
-    let mut station = join(place)?;
+fn work(paths: &Paths) -> Result<()> {
+    let mut station = join(paths)?;
     // Whoever had it open is dead.
-    let mut journal = Journal::open(place.receipts())?;
+    let mut journal = Journal::open(paths.receipts())?;
     loop {
-        let is_last = place.stop().exists();
-        let worked =
-            pay_some(&mut station, is_last).and_then(|()| station.deliver_to(OUTBOX, &mut journal));
-        match worked {
+        let is_last = paths.stop_file().exists();
+        let result = pay_batch(&mut station, is_last)
+            .and_then(|()| station.deliver_to(OUTBOX, &mut journal));
+        match result {
             Ok(Delivery::Done(_)) if is_last => return Ok(()),
             // The one that was killed just now has it, as far as the page server knows.
             Ok(Delivery::Done(_) | Delivery::Claimed) => {}
@@ -102,8 +102,8 @@ fn work(place: &Place) -> Result<()> {
     }
 }
 
-fn pay_some(station: &mut Station, is_last: bool) -> plurix::Result<()> {
-    for amount in 1..=if is_last { 0 } else { PAYMENTS } {
+fn pay_batch(station: &mut Station, is_last: bool) -> plurix::Result<()> {
+    for amount in 1..=if is_last { 0 } else { PAYMENTS_PER_DELIVERY } {
         pay(station, amount)?;
     }
     Ok(())
@@ -115,7 +115,7 @@ fn pay(station: &mut Station, amount: u64) -> plurix::Result<u64> {
         let accounts = match tx.find_root::<[u64]>(ACCOUNTS)? {
             Some(accounts) => accounts,
             None => {
-                let accounts = tx.alloc_slice_from(&[WEALTH, 0, 0])?;
+                let accounts = tx.alloc_slice_from(&[INITIAL_BALANCE, 0, 0])?;
                 tx.set_root(ACCOUNTS, accounts)?;
                 accounts
             }
@@ -134,13 +134,13 @@ fn pay(station: &mut Station, amount: u64) -> plurix::Result<u64> {
 /// Lets them work for a while, killing one after the other, and looks at what came of it.
 fn supervise(seconds: u64) -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let place = Place(dir.path().into());
+    let paths = Paths(dir.path().into());
     let mut server = start("serve", dir.path())?;
     let mut worker = start("work", dir.path())?;
-    let rounds = seconds * 1000 / PEACE.as_millis() as u64;
+    let rounds = seconds * 1000 / MIN_KILL_INTERVAL.as_millis() as u64;
     let mut kills = 0;
     for round in 0..rounds {
-        thread::sleep(PEACE + Duration::from_millis(round * 37 % 50));
+        thread::sleep(MIN_KILL_INTERVAL + Duration::from_millis(round * 37 % 50));
         let (kills_server, kills_worker) = (round % 3 != 0, round % 3 != 1);
         for (role, process) in [
             kills_server.then_some(("serve", &mut server)),
@@ -155,16 +155,16 @@ fn supervise(seconds: u64) -> Result<()> {
             kills += 1;
         }
     }
-    fs::write(place.stop(), "")?;
-    let ended = worker.wait()?;
-    let found = if ended.success() {
-        compare(&place)
+    fs::write(paths.stop_file(), "")?;
+    let status = worker.wait()?;
+    let verified = if status.success() {
+        verify_receipts(&paths)
     } else {
         Err("the worker failed".into())
     };
     server.kill()?;
     server.wait()?;
-    let payments = found?;
+    let payments = verified?;
     println!("{kills} kills, {payments} payments, {payments} receipts, each exactly once");
     Ok(())
 }
@@ -177,13 +177,13 @@ fn start(role: &str, dir: &Path) -> Result<Child> {
 }
 
 /// How many payments there were, if there is one receipt for each.
-fn compare(place: &Place) -> Result<u64> {
-    let mut station = join(place)?;
+fn verify_receipts(paths: &Paths) -> Result<u64> {
+    let mut station = join(paths)?;
     let accounts = station.transaction(|tx| {
         let accounts: Ptr<[u64]> = tx.root(ACCOUNTS)?;
         Ok(tx.get(accounts)?.to_vec())
     })?;
-    let receipts = fs::read_to_string(place.receipts())?;
+    let receipts = fs::read_to_string(paths.receipts())?;
     let (mut count, mut balance) = (0, 0);
     for line in receipts.lines() {
         count += 1;
@@ -197,7 +197,7 @@ fn compare(place: &Place) -> Result<u64> {
             return Err(format!("line {count} is not that of payment {count}: {line}").into());
         }
     }
-    if accounts != [WEALTH - balance, balance, count] {
+    if accounts != [INITIAL_BALANCE - balance, balance, count] {
         return Err(format!("{count} receipts over {balance}, accounts {accounts:?}").into());
     }
     Ok(count)

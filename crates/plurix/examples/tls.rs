@@ -36,8 +36,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             let thread = std::thread::spawn(|| server.run());
             let port = addresses.last().map(Address::to_string).unwrap_or_default();
             let address = port.replace("127.0.0.1", HOST).parse()?;
-            let [commit, miss, bulk, begin] = measure(&address, &credentials)?;
-            println!("{name:4} {round} {commit:12.1} µs {miss:7.1} µs {bulk:11.0} {begin:14.1} µs");
+            let [commit, miss, bulk, connect] = measure(&address, &credentials)?;
+            println!(
+                "{name:4} {round} {commit:12.1} µs {miss:7.1} µs {bulk:11.0} {connect:14.1} µs"
+            );
             stop.stop();
             let _ = thread.join();
         }
@@ -62,29 +64,29 @@ fn measure(address: &Address, credentials: &Credentials) -> Result<[f64; 4]> {
             Ok(())
         })
     })?;
-    let part = vec![7u8; 256 * PAGE];
-    let mut parts = Vec::new();
+    let chunk = vec![7u8; 256 * PAGE];
+    let mut chunks = Vec::new();
     for _ in 0..BULK_PAGES / 256 {
-        parts.push(writer.transaction(|tx| tx.alloc_slice_from(&part))?);
+        chunks.push(writer.transaction(|tx| tx.alloc_slice_from(&chunk))?);
     }
-    let mut single = Vec::new();
+    let mut single_pages = Vec::new();
     for _ in 0..MISSES / 250 {
         let more = writer.transaction(|tx| {
             (0..250)
                 .map(|_| tx.alloc([7u8; PAGE]))
                 .collect::<Result<Vec<_>>>()
         })?;
-        single.extend(more);
+        single_pages.extend(more);
     }
     let mut reader = join(address, credentials, 0)?;
     let miss = median(MISSES, |index| {
         // Never the next one, so that nothing is fetched ahead.
-        let page = single[index * 1009 % MISSES];
+        let page = single_pages[index * 1009 % MISSES];
         reader.transaction(|tx| Ok(tx.get(page)?[0])).map(drop)
     })?;
     let mut reader = join(address, credentials, 256)?;
-    let begin = Instant::now();
-    for slice in &parts {
+    let start = Instant::now();
+    for slice in &chunks {
         let sum = reader.transaction(|tx| {
             let slice = tx.get(*slice)?;
             Ok(slice
@@ -95,7 +97,7 @@ fn measure(address: &Address, credentials: &Credentials) -> Result<[f64; 4]> {
         })?;
         assert!(sum > 0);
     }
-    let bulk = (BULK_PAGES * PAGE) as f64 / (1 << 20) as f64 / begin.elapsed().as_secs_f64();
+    let bulk = (BULK_PAGES * PAGE) as f64 / (1 << 20) as f64 / start.elapsed().as_secs_f64();
     let connection = median(CONNECTIONS, |_| {
         plurix::status(address, credentials).map(drop)
     })?;
@@ -106,9 +108,9 @@ fn measure(address: &Address, credentials: &Credentials) -> Result<[f64; 4]> {
 fn median(count: usize, mut call: impl FnMut(usize) -> Result<()>) -> Result<f64> {
     let mut times = Vec::with_capacity(count);
     for index in 0..count {
-        let begin = Instant::now();
+        let start = Instant::now();
         call(index)?;
-        times.push(begin.elapsed());
+        times.push(start.elapsed());
     }
     times.sort_unstable();
     Ok(times.get(count / 2).map_or(0.0, Duration::as_secs_f64) * 1e6)

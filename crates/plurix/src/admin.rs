@@ -4,26 +4,26 @@
 use std::time::{Duration, Instant};
 
 use plurix_net::handshake::{Client, ConnectError, connect};
-use plurix_net::{Address, Connection, Credentials, FOREVER, NetError};
-pub use plurix_wire::latencies::{Latencies, Percentiles};
-use plurix_wire::message::PageRun;
-pub use plurix_wire::message::insight::{
-    Conflicts, LineConflicts, LineStation, RunInsight, StationNumbers,
+use plurix_net::{Address, Connection, Credentials, MAX_TIMEOUT, NetError};
+pub use plurix_wire::latency_histogram::{LatencyHistogram, Percentiles};
+use plurix_wire::message::PageRange;
+pub use plurix_wire::message::introspection::{
+    CacheLineConflicts, Conflicts, PageRangeInfo, StationConflicts, StationStats,
 };
-use plurix_wire::message::insight::{Insight, Question};
+use plurix_wire::message::introspection::{Query, QueryResponse};
 pub use plurix_wire::message::{CheckpointStatus, ServerStatus, StationStatus, Status};
 use plurix_wire::message::{ToLeader, ToStation};
 
 use crate::error::{ErrorKind, Result};
 
 /// A page server that takes longer to answer is not there. Marking a log clean waits for the disk.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Asks the page server at `address` how it stands.
 pub fn status(address: &Address, credentials: impl Into<Credentials>) -> Result<Status> {
-    match ask(address, credentials, &ToLeader::Status, ANSWER_MAX)? {
+    match send_request(address, credentials, &ToLeader::Status, RESPONSE_TIMEOUT)? {
         ToStation::Status(status) => Ok(*status),
-        _ => Err(unexpected(address)),
+        _ => Err(unexpected_response(address)),
     }
 }
 
@@ -35,42 +35,42 @@ pub fn change_servers(
     server: &Address,
     joins: bool,
 ) -> Result<Status> {
-    let order = ToLeader::ChangeServers {
+    let request = ToLeader::ChangeServers {
         address: server.to_string(),
         joins,
     };
-    match ask(address, credentials, &order, ANSWER_MAX)? {
+    match send_request(address, credentials, &request, RESPONSE_TIMEOUT)? {
         ToStation::Status(status) => Ok(*status),
-        _ => Err(unexpected(address)),
+        _ => Err(unexpected_response(address)),
     }
 }
 
 /// Asks the page server at `address` to end in order; it has marked its log clean when this
 /// answers. Its stations end too.
 pub fn shutdown(address: &Address, credentials: impl Into<Credentials>) -> Result<()> {
-    match ask(address, credentials, &ToLeader::Shutdown, ANSWER_MAX)? {
+    match send_request(address, credentials, &ToLeader::Shutdown, RESPONSE_TIMEOUT)? {
         ToStation::Stopping => Ok(()),
-        _ => Err(unexpected(address)),
+        _ => Err(unexpected_response(address)),
     }
 }
 
 /// Has the page server at `address` take a checkpoint of everything committed before, and returns when
-/// it is on disk, which may take up to `patience`. If nothing was committed since the newest one, that
+/// it is on disk, which may take up to `timeout`. If nothing was committed since the newest one, that
 /// is the answer.
 ///
 /// # Errors
-/// [`ErrorKind::NoCheckpoint`] if it could not be taken, [`ErrorKind::Refused`] if the page server
+/// [`ErrorKind::CheckpointFailed`] if it could not be taken, [`ErrorKind::Refused`] if the page server
 /// ends; and as [`status`].
 pub fn checkpoint(
     address: &Address,
     credentials: impl Into<Credentials>,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<CheckpointStatus> {
-    match ask(address, credentials, &ToLeader::Checkpoint, patience)? {
-        ToStation::Checkpointed(Ok(taken)) => Ok(*taken),
-        ToStation::Checkpointed(Err(why)) => Err(ErrorKind::NoCheckpoint(why).into()),
-        ToStation::Refused(refusal) => Err(ErrorKind::Refused(refusal).into()),
-        _ => Err(unexpected(address)),
+    match send_request(address, credentials, &ToLeader::Checkpoint, timeout)? {
+        ToStation::Checkpointed(Ok(checkpoint_status)) => Ok(*checkpoint_status),
+        ToStation::Checkpointed(Err(reason)) => Err(ErrorKind::CheckpointFailed(reason).into()),
+        ToStation::Rejected(refusal) => Err(ErrorKind::Refused(refusal).into()),
+        _ => Err(unexpected_response(address)),
     }
 }
 
@@ -82,13 +82,13 @@ pub fn conflicts(
     limit: u32,
     reset: bool,
 ) -> Result<Conflicts> {
-    let question = ToLeader::Ask(Question::Conflicts { limit, reset });
-    match ask(address, credentials, &question, ANSWER_MAX)? {
-        ToStation::Insight(insight) => match *insight {
-            Insight::Conflicts(conflicts) => Ok(conflicts),
-            _ => Err(unexpected(address)),
+    let request = ToLeader::Query(Query::Conflicts { limit, reset });
+    match send_request(address, credentials, &request, RESPONSE_TIMEOUT)? {
+        ToStation::QueryResponse(insight) => match *insight {
+            QueryResponse::Conflicts(conflicts) => Ok(conflicts),
+            _ => Err(unexpected_response(address)),
         },
-        _ => Err(unexpected(address)),
+        _ => Err(unexpected_response(address)),
     }
 }
 
@@ -97,48 +97,48 @@ pub fn conflicts(
 pub fn page_holders(
     address: &Address,
     credentials: impl Into<Credentials>,
-    runs: &[(u32, u32)],
-) -> Result<Vec<RunInsight>> {
-    let runs = runs
+    ranges: &[(u32, u32)],
+) -> Result<Vec<PageRangeInfo>> {
+    let ranges = ranges
         .iter()
-        .map(|(first, count)| PageRun::new(plurix_wire::PageNumber(*first), *count));
-    let question = ToLeader::Ask(Question::Pages(runs.collect()));
-    match ask(address, credentials, &question, ANSWER_MAX)? {
-        ToStation::Insight(insight) => match *insight {
-            Insight::Pages(runs) => Ok(runs),
-            _ => Err(unexpected(address)),
+        .map(|(first, count)| PageRange::new(plurix_wire::PageNumber(*first), *count));
+    let request = ToLeader::Query(Query::Pages(ranges.collect()));
+    match send_request(address, credentials, &request, RESPONSE_TIMEOUT)? {
+        ToStation::QueryResponse(insight) => match *insight {
+            QueryResponse::Pages(ranges) => Ok(ranges),
+            _ => Err(unexpected_response(address)),
         },
-        _ => Err(unexpected(address)),
+        _ => Err(unexpected_response(address)),
     }
 }
 
 /// Sends one message over a connection of its own and waits for the answer.
-fn ask(
+fn send_request(
     address: &Address,
     credentials: impl Into<Credentials>,
     message: &ToLeader,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<ToStation> {
     let client = Client {
         credentials: &credentials.into(),
         cluster: None,
         // Not for a single answer.
-        shares_memory: false,
-        timeout: ANSWER_MAX,
-        reads_only: false,
+        shm_transport: false,
+        timeout: RESPONSE_TIMEOUT,
+        read_only: false,
     };
     let (mut connection, _) = connect(address, &client)?;
     // Finding the leader may have taken a while, which must not count against the answer.
-    let deadline = Instant::now() + patience.min(FOREVER);
-    let watched = connection
-        .detect_host_failure(ANSWER_MAX)
+    let deadline = Instant::now() + timeout.min(MAX_TIMEOUT);
+    let keepalive = connection
+        .detect_host_failure(RESPONSE_TIMEOUT)
         .map_err(NetError::Io);
-    let answer = watched.and_then(|()| exchange(&mut connection, message, deadline));
-    let answer = answer.map_err(|source| {
+    let response = keepalive.and_then(|()| exchange(&mut connection, message, deadline));
+    let response = response.map_err(|source| {
         let address = address.clone();
-        ConnectError::Broken { address, source }
+        ConnectError::HandshakeFailed { address, source }
     })?;
-    Ok(answer.ok_or_else(|| ConnectError::Silent(address.clone()))?)
+    Ok(response.ok_or_else(|| ConnectError::TimedOut(address.clone()))?)
 }
 
 /// The answer, or `None` if none came before the deadline.
@@ -148,35 +148,35 @@ pub(crate) fn exchange(
     deadline: Instant,
 ) -> Result<Option<ToStation>, NetError> {
     connection.queue(message)?;
-    hear(connection, deadline, Connection::next)
+    wait_until(connection, deadline, Connection::next)
 }
 
 /// Sends what is queued and waits until `ask` returns something, or the deadline.
-pub(crate) fn hear<T>(
+pub(crate) fn wait_until<T>(
     connection: &mut Connection,
     deadline: Instant,
-    mut ask: impl FnMut(&mut Connection) -> Result<Option<T>, NetError>,
+    mut poll: impl FnMut(&mut Connection) -> Result<Option<T>, NetError>,
 ) -> Result<Option<T>, NetError> {
     loop {
         // What arrived before the peer closed the connection still counts.
         let received = connection.receive();
-        if let Some(answer) = ask(connection)? {
-            return Ok(Some(answer));
+        if let Some(response) = poll(connection)? {
+            return Ok(Some(response));
         }
         received?;
         connection.flush()?;
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             return Ok(None);
         }
-        connection.wait(left)?;
+        connection.wait(remaining)?;
     }
 }
 
-fn unexpected(address: &Address) -> crate::Error {
+fn unexpected_response(address: &Address) -> crate::Error {
     let source = NetError::Wire(plurix_wire::Error::Invalid("not an answer to the question"));
     let address = address.clone();
-    ConnectError::Broken { address, source }.into()
+    ConnectError::HandshakeFailed { address, source }.into()
 }
 
 #[cfg(test)]
@@ -185,7 +185,7 @@ mod tests {
     use crate::Cluster;
 
     #[test]
-    fn the_status_tells_who_is_there() {
+    fn status_lists_connected_stations() {
         let mut cluster = Cluster::local(2).unwrap();
         cluster.stations()[0]
             .transaction(|tx| tx.alloc(7u64))
@@ -197,13 +197,13 @@ mod tests {
     }
 
     #[test]
-    fn stations_tell_what_only_they_know() {
+    fn status_includes_statistics_reported_by_stations() {
         let mut cluster = Cluster::local(1).unwrap();
         let address = cluster.address().clone();
         let counter = cluster.stations()[0].transaction(|tx| tx.alloc(0u64));
         let counter = counter.unwrap();
-        let deadline = Instant::now() + ANSWER_MAX;
-        let told = loop {
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
+        let reported = loop {
             let station = &mut cluster.stations()[0];
             station
                 .transaction(|tx| {
@@ -213,13 +213,13 @@ mod tests {
                 .unwrap();
             let status = status(&address, None).unwrap();
             let [station] = status.stations.try_into().unwrap();
-            match station.numbers.clone() {
+            match station.stats.clone() {
                 Some(numbers) if numbers.commits > 1 => break (station, numbers),
                 _ => assert!(Instant::now() < deadline, "it tells nothing"),
             }
             std::thread::sleep(Duration::from_millis(20));
         };
-        let (station, numbers) = told;
+        let (station, numbers) = reported;
         assert!(station.bytes_in > 0 && station.bytes_out > 0);
         assert!(["ring", "unix"].contains(&station.transport.as_str()));
         assert!(station.fetches >= numbers.misses && numbers.misses > 0);
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_two_stations_write_is_counted_with_the_bytes_of_each() {
+    fn conflict_report_shows_bytes_written_by_each_station() {
         let mut cluster = Cluster::local(2).unwrap();
         let address = cluster.address().clone();
         let [first, second]: &mut [_; 2] = cluster.stations().try_into().unwrap();
@@ -258,43 +258,46 @@ mod tests {
             .unwrap();
         assert_eq!(attempts, 2);
         let found = conflicts(&address, None, 10, true).unwrap();
-        assert_eq!(found.refused, 1);
-        let [line] = found.lines.as_slice() else {
+        assert_eq!(found.rejected, 1);
+        let [line] = found.cache_lines.as_slice() else {
             panic!("{found:?}")
         };
-        let at = u64::from(line.page.0) * 4096 + u64::from(line.line) * 64;
+        let at = u64::from(line.page.0) * 4096 + u64::from(line.cache_line) * 64;
         assert_eq!(at, pair.offset() & !63);
-        assert_eq!((line.count, line.error, line.others), (1, 0, false));
+        assert_eq!(
+            (line.count, line.error, line.has_more_stations),
+            (1, 0, false)
+        );
         let by = |number| *line.stations.iter().find(|s| s.station == number).unwrap();
         let shift = pair.offset() % 64;
         let (refused, wrote) = (by(second.number()), by(first.number()));
-        assert_eq!((refused.refused, refused.wrote), (1, 0));
-        assert_eq!((wrote.refused, wrote.wrote), (0, 1));
+        assert_eq!((refused.rejected, refused.caused), (1, 0));
+        assert_eq!((wrote.rejected, wrote.caused), (0, 1));
         assert_eq!(wrote.bytes, 0xff << shift);
         assert_eq!(refused.bytes, 0xff << (shift + 8));
-        assert_eq!(conflicts(&address, None, 10, false).unwrap().refused, 0);
+        assert_eq!(conflicts(&address, None, 10, false).unwrap().rejected, 0);
     }
 
     #[test]
-    fn holders_of_pages_are_told_and_too_much_is_refused() {
+    fn page_holders_are_reported_and_oversized_query_fails() {
         let mut cluster = Cluster::local(2).unwrap();
         let address = cluster.address().clone();
         let station = &mut cluster.stations()[0];
         let value = station.transaction(|tx| tx.alloc(7u64)).unwrap();
-        let lives = station.incarnation();
+        let incarnation = station.incarnation();
         let page = (value.offset() / 4096) as u32;
         let found = page_holders(&address, None, &[(page, 1), (page + 1000, 2)]).unwrap();
         assert_eq!(
             (found[0].holders.as_slice(), found[0].held_pages),
-            (&[lives][..], 1)
+            (&[incarnation][..], 1)
         );
         assert!(found[0].version > 0);
-        assert_eq!(found[1], RunInsight::default());
+        assert_eq!(found[1], PageRangeInfo::default());
         assert!(page_holders(&address, None, &[(0, u32::MAX)]).is_err());
     }
 
     #[test]
-    fn a_checkpoint_holds_all_that_was_committed_before() {
+    fn checkpoint_includes_all_earlier_commits() {
         let mut cluster = Cluster::local(1).unwrap();
         let address = cluster.address().clone();
         let write = |cluster: &mut Cluster| {
@@ -305,18 +308,24 @@ mod tests {
         let mut numbers = Vec::new();
         for _ in 0..3 {
             let commit = write(&mut cluster);
-            let taken = checkpoint(&address, None, ANSWER_MAX).unwrap();
-            assert_eq!(taken.commit, commit);
-            assert!(taken.pages >= taken.changed && taken.changed > 0);
+            let checkpoint_status = checkpoint(&address, None, RESPONSE_TIMEOUT).unwrap();
+            assert_eq!(checkpoint_status.commit, commit);
+            assert!(
+                checkpoint_status.pages >= checkpoint_status.changed
+                    && checkpoint_status.changed > 0
+            );
             // Nothing was committed since.
-            assert_eq!(checkpoint(&address, None, ANSWER_MAX).unwrap(), taken);
-            numbers.push(taken.id);
+            assert_eq!(
+                checkpoint(&address, None, RESPONSE_TIMEOUT).unwrap(),
+                checkpoint_status
+            );
+            numbers.push(checkpoint_status.id);
         }
         assert!(numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
     }
 
     #[test]
-    fn after_a_shutdown_nobody_is_there() {
+    fn connect_fails_after_shutdown() {
         let cluster = Cluster::local(0).unwrap();
         let address = cluster.address().clone();
         shutdown(&address, None).unwrap();

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use plurix_net::Address;
-use plurix_server::{PageServer, ServerError, ServerOptions, Started, Stop, TemporaryDir};
+use plurix_server::{
+    PageServer, ServerError, ServerOptions, StartupInfo, StopHandle, TemporaryDir,
+};
 
 use crate::error::{ErrorKind, Result};
 use crate::session::Options;
@@ -29,9 +31,9 @@ pub struct Cluster {
     /// Dropped first: they leave while there is still a page server.
     stations: Vec<Station>,
     address: Address,
-    started: Started,
+    started: StartupInfo,
     options: Options,
-    stop: Arc<Stop>,
+    stop: Arc<StopHandle>,
     server: Option<JoinHandle<Result<(), ServerError>>>,
     /// Removed at the end, unless the caller named a directory.
     _temporary: Option<TemporaryDir>,
@@ -53,11 +55,11 @@ impl ClusterOptions {
     /// `stations` stations, and a log that is removed at the end.
     #[must_use]
     pub fn new(stations: usize) -> Self {
-        let nowhere = Address::Unix(PathBuf::new());
+        let placeholder = Address::Unix(PathBuf::new());
         Self {
             stations,
             station: Options::default(),
-            server: ServerOptions::new(PathBuf::new(), nowhere),
+            server: ServerOptions::new(PathBuf::new(), placeholder),
         }
     }
 
@@ -85,14 +87,14 @@ impl Cluster {
         } = options;
         let mut temporary = None;
         if server.dir.as_os_str().is_empty() {
-            let made = TemporaryDir::new().map_err(ErrorKind::system)?;
-            server.dir = made.heap();
-            server.listen = vec![Address::in_directory(made.path())];
-            temporary = Some(made);
+            let temp_dir = TemporaryDir::new().map_err(ErrorKind::system)?;
+            server.dir = temp_dir.heap();
+            server.listen = vec![Address::in_directory(temp_dir.path())];
+            temporary = Some(temp_dir);
         }
         let server = PageServer::open(server).map_err(ErrorKind::system)?;
         let address = server.addresses().remove(0);
-        let (started, stop) = (server.started().clone(), server.stop_handle());
+        let (started, stop) = (server.startup_info().clone(), server.stop_handle());
         let thread = std::thread::Builder::new()
             .name("plurix-page-server".to_owned())
             .spawn(move || server.run())
@@ -131,16 +133,16 @@ impl Cluster {
 
     /// What the page server found at the start.
     #[must_use]
-    pub fn started(&self) -> &Started {
+    pub fn started(&self) -> &StartupInfo {
         &self.started
     }
 
     /// Ends the cluster in order.
     pub fn stop(mut self) -> Result<()> {
-        self.end()
+        self.shut_down()
     }
 
-    fn end(&mut self) -> Result<()> {
+    fn shut_down(&mut self) -> Result<()> {
         self.stations.clear();
         self.stop.stop();
         match self.server.take().map(JoinHandle::join) {
@@ -155,7 +157,7 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         if !std::thread::panicking() {
             // Who wants to know how it ended calls `stop`.
-            let _ = self.end();
+            let _ = self.shut_down();
         }
     }
 }

@@ -14,7 +14,7 @@ chapters! {
     first_program: "first-program.md",
     transactions: "transactions.md",
     collections: "collections.md",
-    activities: "activities.md",
+    tasks: "activities.md",
     effects: "effects.md",
     teams: "teams.md",
     failure: "failure.md",

@@ -3,7 +3,7 @@
 //!
 //! A program's whole state lives in a heap that all its stations share. A [`Station`] runs
 //! [transactions](Station::transaction) on it: closures that see one snapshot and happen as a whole
-//! or not at all. What must be done once, whoever dies, is an [`activity`]. Kill a station
+//! or not at all. What must be done once, whoever dies, is an [`task`]. Kill a station
 //! and nothing is lost; kill the page server and it comes back from its log.
 //!
 //! ```
@@ -40,7 +40,7 @@
 //! - [`Cluster`]: a page server and stations inside one process, the embedded default.
 //! - [`Station`]: a member; [`Transaction`]: what a closure works with; [`Ptr`]: a pointer into the
 //!   heap; [`plain`](macro@plain): what may live there.
-//! - [`activity`]: tasks in the heap, run exactly once.
+//! - [`task`]: tasks in the heap, run exactly once.
 //! - [`collections`]: maps, strings, counters and more, in the heap.
 //! - [`team`]: SPMD programs, which compute on weakly consistent memory by plain loads and stores.
 //! - [`outbox`]: what is told to the world outside, in order, and only when it is durable.
@@ -52,7 +52,6 @@
 
 extern crate self as plurix;
 
-pub mod activity;
 mod admin;
 #[cfg(feature = "page-server")]
 mod cluster;
@@ -61,39 +60,41 @@ pub mod error;
 #[cfg(doctest)]
 mod guide;
 mod heap;
-pub mod host;
 pub mod outbox;
 pub mod plain;
+pub mod platform;
 mod ptr;
 mod session;
 mod station;
+pub mod task;
 pub mod team;
 mod transaction;
 
 pub use admin::{
-    CheckpointStatus, Conflicts, Latencies, LineConflicts, LineStation, Percentiles, RunInsight,
-    ServerStatus, StationNumbers, StationStatus, Status, change_servers, checkpoint, conflicts,
-    page_holders, shutdown, status,
+    CacheLineConflicts, CheckpointStatus, Conflicts, LatencyHistogram, PageRangeInfo, Percentiles,
+    ServerStatus, StationConflicts, StationStats, StationStatus, Status, change_servers,
+    checkpoint, conflicts, page_holders, shutdown, status,
 };
 #[cfg(feature = "page-server")]
 pub use cluster::{Cluster, ClusterOptions};
 pub use collections::HeapCell;
 pub use error::{Error, ErrorKind, Result};
-pub use heap::{HeapReport, PageBlock, PageUse, Place, Root, Usage};
+pub use heap::{AddressInfo, HeapReport, PageSpan, PageUse, Root, Usage};
 pub use plain::{Layout, Plain};
 pub use plurix_derive::plain;
-pub use plurix_memory::{keep_freed_memory, simd};
+pub use plurix_memory::{retain_freed_memory, simd};
 #[cfg(feature = "page-server")]
 pub use plurix_server::{
-    Checkpoint, CheckpointId, CheckpointOptions, Monitor, Notice, PageServer, PassedOver,
-    RestorePoint, ServerError, ServerOptions, Started, Stop, TemporaryDir, Witness, checkpoints,
+    Checkpoint, CheckpointId, CheckpointOptions, Monitor, PageServer, RestorePoint, ServerError,
+    ServerEvent, ServerOptions, Skipped, StartupInfo, StopHandle, TemporaryDir, Witness,
+    checkpoints,
 };
 pub use plurix_wire::{
     CheckpointStrategy, Coherence, Compression, Durability, Incarnation, Snooping,
     StationCheckpoints, UdpAddress,
 };
 pub use ptr::{Pointee, Ptr};
-pub use session::{Departure, Interrupt, Options};
+pub use session::{Interrupt, LeaveHandle, Options};
 pub use station::{Commit, Station, Statistics};
 pub use transaction::Transaction;
 pub use zerocopy;

@@ -21,31 +21,33 @@ impl Layout {
     /// The layout of a type without fields.
     #[must_use]
     pub const fn of_primitive(name: &str, size: usize) -> Self {
-        Self(FNV_OFFSET).text(name).number(size as u64)
+        Self(FNV_OFFSET).hash_str(name).hash_u64(size as u64)
     }
 
     /// The layout of a struct; add its fields with [`field`](Self::field).
     #[must_use]
     pub const fn of_struct(name: &str, size: usize, align: usize) -> Self {
-        Self::of_primitive(name, size).number(align as u64)
+        Self::of_primitive(name, size).hash_u64(align as u64)
     }
 
     /// The layout with one more field.
     #[must_use]
     pub const fn field(self, name: &str, offset: usize, layout: Self) -> Self {
-        self.text(name).number(offset as u64).number(layout.0)
+        self.hash_str(name)
+            .hash_u64(offset as u64)
+            .hash_u64(layout.0)
     }
 
     pub(crate) const fn of_array(element: Self, count: usize) -> Self {
-        element.text("array").number(count as u64)
+        element.hash_str("array").hash_u64(count as u64)
     }
 
-    pub(crate) const fn text(self, text: &str) -> Self {
-        Self(fnv(self.0, text.as_bytes())).number(text.len() as u64)
+    pub(crate) const fn hash_str(self, hash_str: &str) -> Self {
+        Self(fnv(self.0, hash_str.as_bytes())).hash_u64(hash_str.len() as u64)
     }
 
-    const fn number(self, number: u64) -> Self {
-        Self(fnv(self.0, &number.to_le_bytes()))
+    const fn hash_u64(self, hash_u64: u64) -> Self {
+        Self(fnv(self.0, &hash_u64.to_le_bytes()))
     }
 }
 
@@ -141,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn the_layout_names_each_field_with_its_offset_and_layout() {
+    fn fingerprint_covers_field_names_offsets_and_layouts() {
         let node = Layout::of_struct("Node", 16, 8)
             .field("key", 0, layout::<u32>())
             .field("type", 4, layout::<u16>())
@@ -155,14 +157,14 @@ mod tests {
     }
 
     #[test]
-    fn a_stated_representation_is_kept() {
+    fn explicit_repr_is_preserved() {
         assert_eq!((size_of::<Wrapper>(), align_of::<Wrapper>()), (4, 4));
         assert_eq!((size_of::<Line>(), align_of::<Line>()), (64, 64));
         assert_eq!(size_of::<DerivedByHand>(), 4);
     }
 
     #[test]
-    fn any_bytes_are_a_value_and_a_value_is_its_bytes() {
+    fn arbitrary_bytes_round_trip() {
         let bytes: Vec<u8> = (0..16).collect();
         let node = Node::read_from_bytes(&bytes).unwrap();
         assert_eq!(node.as_bytes(), bytes);

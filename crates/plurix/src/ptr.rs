@@ -151,7 +151,7 @@ pub(crate) mod sealed {
         /// The pointee, to read.
         fn read(memory: &HeapMemory, repr: Self::Repr) -> Result<&Self, AccessError>;
         /// The pointee, to change.
-        fn open(memory: &mut HeapMemory, repr: Self::Repr) -> Result<&mut Self, AccessError>;
+        fn read_mut(memory: &mut HeapMemory, repr: Self::Repr) -> Result<&mut Self, AccessError>;
     }
 
     impl<T: Plain> Pointee for T {
@@ -175,14 +175,14 @@ pub(crate) mod sealed {
         }
 
         #[inline]
-        fn open(memory: &mut HeapMemory, repr: u64) -> Result<&mut T, AccessError> {
+        fn read_mut(memory: &mut HeapMemory, repr: u64) -> Result<&mut T, AccessError> {
             memory.open(repr)
         }
     }
 
     impl<T: Plain> Pointee for [T] {
         type Repr = [u64; 2];
-        const FINGERPRINT: Layout = <T as Plain>::LAYOUT.text("slice");
+        const FINGERPRINT: Layout = <T as Plain>::LAYOUT.hash_str("slice");
         const ALIGN: usize = align_of::<T>();
 
         #[inline]
@@ -201,7 +201,7 @@ pub(crate) mod sealed {
         }
 
         #[inline]
-        fn open(
+        fn read_mut(
             memory: &mut HeapMemory,
             [offset, count]: [u64; 2],
         ) -> Result<&mut [T], AccessError> {
@@ -215,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_of_a_slice_stay_within_it() {
+    fn subslices_are_bounds_checked() {
         let slice = Ptr::<[u32]>::slice_at(4096, 10);
         assert_eq!(slice.get(9).map(Ptr::offset), Some(4096 + 36));
         assert_eq!(slice.get(10), None);

@@ -9,16 +9,16 @@ use plurix::{Cluster, ClusterOptions, Error, ErrorKind, Ptr, Station};
 
 /// A page that no structure of the heap uses in these tests, which do not allocate.
 const BASE: u64 = 1 << 34;
-const LINES: u64 = 256;
+const CACHE_LINES: u64 = 256;
 
 fn word(line: u64) -> Ptr<u64> {
     Ptr::at(BASE + line * 64)
 }
 
 /// Changes all lines, which takes some milliseconds.
-fn change_all(station: &mut Station) -> Result<u64, Error> {
+fn increment_all(station: &mut Station) -> Result<u64, Error> {
     station.transaction(|tx| {
-        for line in 0..LINES {
+        for line in 0..CACHE_LINES {
             *tx.get_mut(word(line))? += 1;
             if line % 16 == 0 {
                 std::thread::sleep(Duration::from_micros(300));
@@ -29,7 +29,7 @@ fn change_all(station: &mut Station) -> Result<u64, Error> {
 }
 
 /// Lets all but the first station change lines all the time, while that does `work`.
-fn among_quick_ones<R: Send>(
+fn with_short_writers<R: Send>(
     cluster: &mut Cluster,
     work: impl FnOnce(&mut Station) -> R + Send,
 ) -> (R, u64) {
@@ -47,7 +47,7 @@ fn among_quick_ones<R: Send>(
                     let mut line = index as u64;
                     let mut count = 0;
                     while !done.load(Ordering::Relaxed) {
-                        line = (line * 31 + 7) % LINES;
+                        line = (line * 31 + 7) % CACHE_LINES;
                         let add = station.transaction(|tx| {
                             *tx.get_mut(word(line))? += 1;
                             Ok(())
@@ -67,11 +67,11 @@ fn among_quick_ones<R: Send>(
 }
 
 #[test]
-fn a_long_writer_finishes_among_short_ones() {
+fn long_writer_is_not_starved_by_short_writers() {
     let mut cluster = Cluster::local(3).unwrap();
-    let (changed, quick) = among_quick_ones(&mut cluster, |station| {
+    let (changed, quick) = with_short_writers(&mut cluster, |station| {
         for _ in 0..5 {
-            change_all(station).unwrap();
+            increment_all(station).unwrap();
         }
         station.statistics().commits
     });
@@ -80,20 +80,20 @@ fn a_long_writer_finishes_among_short_ones() {
     station.latest().unwrap();
     let sum = station.transaction(|tx| {
         let mut sum = 0;
-        for line in 0..LINES {
+        for line in 0..CACHE_LINES {
             sum += *tx.get(word(line))?;
         }
         Ok(sum)
     });
-    assert_eq!(sum.unwrap(), 5 * LINES + quick, "nothing was lost");
+    assert_eq!(sum.unwrap(), 5 * CACHE_LINES + quick, "nothing was lost");
 }
 
 #[test]
-fn who_takes_longer_than_others_wait_is_told_so() {
+fn transaction_exceeding_token_max_fails() {
     let mut options = ClusterOptions::new(3);
-    options.server.token_max = Duration::from_micros(100);
+    options.server.token_lease_max = Duration::from_micros(100);
     let mut cluster = Cluster::start(options).unwrap();
-    let (result, quick) = among_quick_ones(&mut cluster, change_all);
+    let (result, quick) = with_short_writers(&mut cluster, increment_all);
     let error = result.unwrap_err();
     assert!(
         matches!(error.kind(), ErrorKind::TooLong { tries: 4, .. }),
@@ -104,13 +104,13 @@ fn who_takes_longer_than_others_wait_is_told_so() {
 }
 
 #[test]
-fn several_long_writers_take_turns() {
+fn concurrent_long_writers_all_finish() {
     let mut cluster = Cluster::local(3).unwrap();
     std::thread::scope(|scope| {
         for station in cluster.stations() {
             scope.spawn(|| {
                 for _ in 0..5 {
-                    change_all(station).unwrap();
+                    increment_all(station).unwrap();
                 }
             });
         }

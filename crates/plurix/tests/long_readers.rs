@@ -18,7 +18,7 @@ fn block(index: u64) -> Ptr<[u64]> {
 }
 
 #[test]
-fn a_long_reader_finishes_without_a_restart_while_others_write() {
+fn long_reader_does_not_restart_under_concurrent_writes() {
     let mut cluster = Cluster::local(3).unwrap();
     let [reader, writers @ ..] = cluster.stations() else {
         unreachable!()
@@ -47,10 +47,10 @@ fn a_long_reader_finishes_without_a_restart_while_others_write() {
                         if word(from) == word(to) {
                             return Ok(());
                         }
-                        let taken = tx.get_mut(word(from))?;
-                        *taken = taken.wrapping_sub(1);
-                        let given = tx.get_mut(word(to))?;
-                        *given = given.wrapping_add(1);
+                        let source = tx.get_mut(word(from))?;
+                        *source = source.wrapping_sub(1);
+                        let target = tx.get_mut(word(to))?;
+                        *target = target.wrapping_add(1);
                         Ok(())
                     });
                     moved.unwrap();

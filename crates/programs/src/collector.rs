@@ -17,8 +17,8 @@ use plurix::{Incarnation, Options, Ptr, Result, Station, Transaction, team};
 
 use crate::catalog::{self, ACTIVE, Block, RETAINED, Retained};
 use crate::record::{Record, bytes_of, record, root, team_name};
-use crate::submit::Texts;
-use crate::{HostOptions, Output, slots};
+use crate::submit::Invocation;
+use crate::{LauncherOptions, OutputReader, slots};
 
 /// Number of finished jobs whose records and output are retained.
 pub const RETAINED_JOBS: usize = if cfg!(test) { 100 } else { 1000 };
@@ -46,7 +46,7 @@ impl Collector {
     pub(crate) fn poll(
         &mut self,
         station: &mut Station,
-        options: &HostOptions,
+        options: &LauncherOptions,
     ) -> Result<Option<String>> {
         if let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) {
             match thread.join() {
@@ -180,7 +180,7 @@ fn retire(station: &mut Station, job: &Record) -> Result<()> {
     for epoch in 0..=job.epoch {
         team::remove(station, &team_name(number, epoch))?;
     }
-    let output = Output::copy(station, number)?;
+    let output = OutputReader::copy(station, number)?;
     station.transaction(|tx| {
         let mut active = catalog::active(tx)?;
         let index = active.iter().position(|other| *other == number);
@@ -192,18 +192,23 @@ fn retire(station: &mut Station, job: &Record) -> Result<()> {
         slots::remove(tx, number)?;
         let mut job = *tx.get(at)?;
         if output.is_some() {
-            catalog::release(tx, job.rest, 0)?;
-            job.rest = Block::adopt(output, tx)?;
+            catalog::release(tx, job.output_tail, 0)?;
+            job.output_tail = Block::adopt(output, tx)?;
         }
-        let command = Texts::without_environment(tx.get(job.texts)?);
-        for bytes in [bytes_of(job.memory), job.executable, job.input, job.texts] {
+        let command = Invocation::without_environment(tx.get(job.invocation)?);
+        for bytes in [
+            bytes_of(job.memory),
+            job.executable,
+            job.input,
+            job.invocation,
+        ] {
             catalog::release(tx, bytes, 0)?;
         }
         (job.memory, job.executable, job.input) = (Ptr::null(), Ptr::null(), Ptr::null());
-        job.texts = tx.alloc_slice_from(&command)?;
+        job.invocation = tx.alloc_slice_from(&command)?;
         tx.set(at, job)?;
         let mut retained = catalog::retained(tx)?;
-        let bytes = job.rest.len() as u64 + team::job::State::output_bytes(tx, number)?;
+        let bytes = job.output_tail.len() as u64 + team::job::State::output_bytes(tx, number)?;
         retained.push(Retained { number, bytes });
         for expired in retained.drain(..excess(&retained)) {
             expire(tx, expired.number)?;
@@ -216,11 +221,11 @@ fn retire(station: &mut Station, job: &Record) -> Result<()> {
 fn excess(retained: &[Retained]) -> usize {
     let mut total = 0;
     let newest = retained.iter().rev().take(RETAINED_JOBS);
-    let kept = newest.take_while(|job| {
+    let retained_jobs = newest.take_while(|job| {
         total += job.bytes;
         total <= RETAINED_BYTES
     });
-    retained.len().saturating_sub(kept.count().max(1))
+    retained.len().saturating_sub(retained_jobs.count().max(1))
 }
 
 fn expire(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
@@ -228,9 +233,9 @@ fn expire(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
         return Ok(());
     };
     let job = *tx.get(at)?;
-    catalog::release(tx, job.rest, 0)?;
+    catalog::release(tx, job.output_tail, 0)?;
     team::job::State::remove(tx, number)?;
-    tx.free(job.texts)?;
+    tx.free(job.invocation)?;
     tx.free(job.failure)?;
     tx.free(job.progress)?;
     tx.free(at)?;

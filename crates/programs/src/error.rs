@@ -5,7 +5,7 @@ use std::path::PathBuf;
 /// Why a program cannot be run.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum ProgramError {
+pub enum JobError {
     /// The heap or the cluster.
     #[error(transparent)]
     Heap(#[from] plurix::Error),
@@ -21,14 +21,14 @@ pub enum ProgramError {
     #[error("{0} is no program for Linux; give an executable that a compiler has made")]
     NotExecutable(PathBuf),
     /// It is for another processor.
-    #[error("{path} is for {found}, and this machine is {own}; compile it here")]
-    OtherArchitecture {
+    #[error("{path} is for {found}, and this machine is {expected}; compile it here")]
+    WrongArchitecture {
         /// The program.
         path: PathBuf,
         /// What it is for.
         found: String,
         /// What this is.
-        own: &'static str,
+        expected: &'static str,
     },
     /// Its variables would have other addresses in each process.
     #[error(
@@ -44,19 +44,19 @@ pub enum ProgramError {
     NotLinked(PathBuf),
     /// It was linked with another version.
     #[error("{path} was linked with a Plurix that speaks protocol {found}, and this one speaks {own}; link it again", own = crate::INTERFACE)]
-    OtherInterface {
+    WrongInterfaceVersion {
         /// The program.
         path: PathBuf,
         /// Which interface it has.
         found: String,
     },
     /// It does something that cannot be done on several machines.
-    #[error("{path} {what}")]
-    Refused {
+    #[error("{path} {reason}")]
+    Unsupported {
         /// The program.
         path: PathBuf,
         /// What it does, and what to change.
-        what: String,
+        reason: String,
     },
     /// There is none of this number.
     #[error("there is no program {0}; 'plurix programs' lists them")]
@@ -82,8 +82,8 @@ pub enum ProgramError {
         bytes: u64,
     },
     /// It can have no more workers.
-    #[error("a program has 1 to {most} workers, not {found}", most = crate::SEATS_MAX)]
-    Seats {
+    #[error("a program has 1 to {most} workers, not {found}", most = crate::SLOTS_MAX)]
+    WorkerCount {
         /// How many were asked for.
         found: u64,
     },
@@ -91,7 +91,7 @@ pub enum ProgramError {
     #[error(
         "a program has 64 KiB to 12 GiB of memory of each kind, not {found} bytes; change --memory"
     )]
-    Memory {
+    MemorySize {
         /// How much was asked for.
         found: u64,
     },

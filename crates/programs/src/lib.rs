@@ -12,31 +12,33 @@
 //! library (`crates/capi`) makes them a team on the memory that [`Layout`] describes. A Rust program forms its
 //! team by calling [`plurix::team::launch`].
 
+mod address_space;
 mod catalog;
 mod collector;
 mod error;
 mod executable;
-mod host;
+mod launcher;
 mod layout;
-mod memory;
 mod oom;
 mod output;
 mod record;
+pub mod rendezvous;
 mod restart;
-pub mod rounds;
-mod rust;
+mod rust_job;
 mod slots;
 mod submit;
 mod supervisor;
 
 pub use collector::{RETAINED_BYTES, RETAINED_JOBS};
-pub use error::ProgramError;
+pub use error::JobError;
 pub use executable::{INTERFACE, Language, check as check_executable};
-pub use host::{Host, HostOptions};
-pub use layout::{GLOBALS, Layout, MEMORY, OUTPUT_BYTES, STACK_BYTES, UNIT_BYTES};
+pub use launcher::{Launcher, LauncherOptions};
+pub use layout::{CHUNK_BYTES, GLOBALS_BASE, Layout, MEMORY_BASE, OUTPUT_BYTES, STACK_BYTES};
 pub use oom::OomWatch;
-pub use output::{Entry, MODELS, Output, Stream};
-pub use plurix::team::job::{EXCLUDED, LOST, RETRY, environment};
-pub use record::{Ending, Program, SEATS_MAX, State, cancel, find, finish, grow, list, poll};
+pub use output::{DEFAULT_MODELS, Entry, OutputReader, Stream};
+pub use plurix::team::job::{EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY, environment};
+pub use record::{
+    Job, JobExit, SLOTS_MAX, State, cancel, find, finish, list, poll, restart_with_workers,
+};
 pub use slots::{WaitReporter, is_registered, register};
-pub use submit::{Submission, submit, submit_and};
+pub use submit::{Submission, submit, submit_with};

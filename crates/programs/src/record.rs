@@ -10,14 +10,14 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use plurix::team::{Consistency, LineOptions, TeamError, job};
+use plurix::team::{CheckpointPolicy, Consistency, TeamError, job};
 use plurix::{CheckpointStrategy, Incarnation, Ptr, Result, Station, Transaction, plain};
 
 use crate::catalog::{self, Block};
-use crate::{Language, Layout, ProgramError};
+use crate::{JobError, Language, Layout};
 
 /// Most workers of a program: as many as a team has stations.
-pub const SEATS_MAX: usize = 64;
+pub const SLOTS_MAX: usize = 64;
 
 const DIRECTORY: &str = "programs";
 
@@ -41,37 +41,37 @@ pub(crate) struct Record {
     /// Which of [`State::ALL`].
     pub(crate) state: u64,
     pub(crate) exit_code: i64,
-    pub(crate) seats: u64,
+    pub(crate) workers: u64,
     /// How often it has begun anew with more seats.
     pub(crate) epoch: u64,
     pub(crate) executable: Ptr<[u8]>,
-    pub(crate) executable_sum: u64,
+    pub(crate) executable_crc: u64,
     /// See [`submit`](crate::submit()).
-    pub(crate) texts: Ptr<[u8]>,
+    pub(crate) invocation: Ptr<[u8]>,
     pub(crate) input: Ptr<[u8]>,
-    /// From [`GLOBALS`](crate::GLOBALS) on; null until a process needs it.
+    /// From [`GLOBALS_BASE`](crate::GLOBALS_BASE) on; null until a process needs it.
     pub(crate) memory: Ptr<[Page]>,
-    pub(crate) allocated_bytes: u64,
+    pub(crate) malloc_bytes: u64,
     pub(crate) shared_bytes: u64,
     /// Of what is allocated, and of what is shared: which of [`Consistency::ALL`].
     pub(crate) models: [u64; 2],
     /// 1 if stations of one host have memory of their own each.
-    pub(crate) is_apart: u64,
+    pub(crate) no_shared_memory: u64,
     /// From one recovery line to the next; zero for none.
-    pub(crate) line_every_ns: u64,
+    pub(crate) checkpoint_interval_ns: u64,
     /// 1 if workers wait for them.
-    pub(crate) line_blocks: u64,
+    pub(crate) checkpoint_blocking: u64,
     /// Barriers and lines, as far as the program says.
     pub(crate) progress: Ptr<u64>,
     /// What was printed behind the last recovery line.
-    pub(crate) rest: Ptr<[u8]>,
+    pub(crate) output_tail: Ptr<[u8]>,
     /// Why it was given up.
     pub(crate) failure: Ptr<[u8]>,
     /// Since 1970.
     pub(crate) submitted_ns: u64,
     pub(crate) ended_ns: u64,
     /// The lives of the stations that run each seat; zero for none.
-    pub(crate) claims: [u64; SEATS_MAX],
+    pub(crate) claims: [u64; SLOTS_MAX],
 }
 
 /// What has become of a program.
@@ -105,7 +105,7 @@ impl State {
 
 /// How a program ends.
 #[derive(Debug, Clone, Copy)]
-pub struct Ending<'a> {
+pub struct JobExit<'a> {
     /// The incarnation that observed the end. If the cluster has declared it failed since, the job
     /// has continued without it, and the ending is rejected.
     pub observer: Incarnation,
@@ -114,13 +114,13 @@ pub struct Ending<'a> {
     /// What was wrong, if something was.
     pub failure: Option<&'a str>,
     /// What was printed behind the last recovery line, as [`Output`](crate::Output) reads it.
-    pub rest: &'a [u8],
+    pub output_tail: &'a [u8],
 }
 
 /// A program, as of one moment.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
-pub struct Program {
+pub struct Job {
     /// Names it.
     pub number: u64,
     /// What has become of it.
@@ -134,17 +134,17 @@ pub struct Program {
     /// What a running job is waiting for, if anything. Completes "the job is waiting for".
     pub waiting: Option<String>,
     /// How many workers it has.
-    pub seats: usize,
+    pub workers: usize,
     /// How many of them run on stations that live.
-    pub present: usize,
+    pub live_workers: usize,
     /// Its progress: the checkpoints of a C job, or the phases of a Rust job.
-    pub lines: u64,
+    pub progress_count: u64,
     /// What was called, with its arguments.
     pub command: Vec<String>,
     /// When it was brought.
     pub submitted: SystemTime,
     /// How long it has run, or did.
-    pub lasted: Duration,
+    pub elapsed: Duration,
     /// Where its processes find what.
     pub layout: Layout,
     /// Its memory, once it has some.
@@ -152,9 +152,9 @@ pub struct Program {
     /// The models of what is allocated, and of what is shared.
     pub models: [Consistency; 2],
     /// Stations of one host have memory of their own each.
-    pub is_apart: bool,
+    pub no_shared_memory: bool,
     /// From one recovery line to the next, and whether workers wait for them.
-    pub lines_every: Option<(Duration, bool)>,
+    pub checkpoint_policy: Option<(Duration, bool)>,
     /// Tells one beginning with other seats from the next.
     pub epoch: u64,
     /// Where the team says how far it is.
@@ -172,33 +172,34 @@ impl Record {
     }
 
     /// The slots that no live station has claimed.
-    pub(crate) fn free_seats(&self, tx: &Transaction<'_>) -> Vec<usize> {
-        let is_free = |life: u64| life == 0 || !tx.is_alive(Incarnation(life));
-        let seats = 0..(self.seats as usize).min(SEATS_MAX);
-        seats.filter(|seat| is_free(self.claims[*seat])).collect()
+    pub(crate) fn free_slots(&self, tx: &Transaction<'_>) -> Vec<usize> {
+        let is_free = |incarnation: u64| incarnation == 0 || !tx.is_alive(Incarnation(incarnation));
+        let slots = 0..(self.workers as usize).min(SLOTS_MAX);
+        slots.filter(|slot| is_free(self.claims[*slot])).collect()
     }
 
     /// How the worker processes of a Rust job form their team.
     pub(crate) fn rust_settings(&self) -> job::Settings {
-        let strategy = match self.line_blocks {
+        let strategy = match self.checkpoint_blocking {
             0 => CheckpointStrategy::NonBlocking,
             _ => CheckpointStrategy::Blocking,
         };
-        let every = Duration::from_nanos(self.line_every_ns);
+        let interval = Duration::from_nanos(self.checkpoint_interval_ns);
         job::Settings {
             name: team_name(self.number, self.epoch),
-            stations: self.seats as u16,
+            stations: self.workers as u16,
             consistency: Consistency::ALL.get(self.models[1] as usize).copied(),
-            common_memory: self.is_apart == 0,
-            checkpoints: (!every.is_zero()).then(|| LineOptions::every(every).strategy(strategy)),
+            share_host_memory: self.no_shared_memory == 0,
+            checkpoints: (!interval.is_zero())
+                .then(|| CheckpointPolicy::every(interval).strategy(strategy)),
             progress: self.progress,
         }
     }
 
     pub(crate) fn layout(&self) -> Layout {
         Layout {
-            seats: self.seats as usize,
-            allocated_bytes: self.allocated_bytes as usize,
+            workers: self.workers as usize,
+            malloc_bytes: self.malloc_bytes as usize,
             shared_bytes: self.shared_bytes as usize,
         }
     }
@@ -243,13 +244,13 @@ pub(crate) fn record(tx: &Transaction<'_>, number: u64) -> Result<Option<Ptr<Rec
 }
 
 /// A program by its number.
-pub fn find(station: &mut Station, number: u64) -> std::result::Result<Program, ProgramError> {
+pub fn find(station: &mut Station, number: u64) -> std::result::Result<Job, JobError> {
     station.latest()?;
     poll(station, number)
 }
 
 /// All jobs that have not expired, the oldest first.
-pub fn list(station: &mut Station) -> Result<Vec<Program>> {
+pub fn list(station: &mut Station) -> Result<Vec<Job>> {
     station.latest()?;
     station.transaction(|tx| {
         let numbers = catalog::all(tx)?;
@@ -260,17 +261,19 @@ pub fn list(station: &mut Station) -> Result<Vec<Program>> {
     })
 }
 
-fn describe(tx: &Transaction<'_>, at: Ptr<Record>) -> Result<Program> {
+fn describe(tx: &Transaction<'_>, at: Ptr<Record>) -> Result<Job> {
     let record = *tx.get(at)?;
     let text = |ptr: Ptr<[u8]>| -> Result<Option<Vec<u8>>> {
         (!ptr.is_null())
             .then(|| Ok(tx.get(ptr)?.to_vec()))
             .transpose()
     };
-    let texts = crate::submit::Texts::read(&text(record.texts)?.unwrap_or_default());
+    let invocation =
+        crate::submit::Invocation::decode(&text(record.invocation)?.unwrap_or_default());
     let failure = text(record.failure)?.map(|text| String::from_utf8_lossy(&text).into_owned());
-    let claims = &record.claims[..(record.seats as usize).min(SEATS_MAX)];
-    let is_present = |life: &&u64| **life != 0 && tx.is_alive(Incarnation(**life));
+    let claims = &record.claims[..(record.workers as usize).min(SLOTS_MAX)];
+    let is_live =
+        |incarnation: &&u64| **incarnation != 0 && tx.is_alive(Incarnation(**incarnation));
     let now = match record.ended_ns {
         0 => since_epoch().as_nanos() as u64,
         ended => ended,
@@ -281,7 +284,7 @@ fn describe(tx: &Transaction<'_>, at: Ptr<Record>) -> Result<Program> {
             .copied()
             .unwrap_or_default()
     };
-    Ok(Program {
+    Ok(Job {
         number: record.number,
         state: record.state(),
         language: match job::State::find(tx, record.number)? {
@@ -291,22 +294,22 @@ fn describe(tx: &Transaction<'_>, at: Ptr<Record>) -> Result<Program> {
         exit_code: record.exit_code as i32,
         failure,
         waiting: crate::slots::waiting(tx, &record)?,
-        seats: claims.len(),
-        present: match record.is_running() {
-            true => claims.iter().filter(is_present).count(),
+        workers: claims.len(),
+        live_workers: match record.is_running() {
+            true => claims.iter().filter(is_live).count(),
             false => 0,
         },
-        lines: *tx.get(record.progress)?,
-        command: texts.command(),
+        progress_count: *tx.get(record.progress)?,
+        command: invocation.command(),
         submitted: UNIX_EPOCH + Duration::from_nanos(record.submitted_ns),
-        lasted: Duration::from_nanos(now.saturating_sub(record.submitted_ns)),
+        elapsed: Duration::from_nanos(now.saturating_sub(record.submitted_ns)),
         layout: record.layout(),
         memory: (!record.memory.is_null()).then_some(record.memory),
         models: record.models.map(model),
-        is_apart: record.is_apart != 0,
-        lines_every: (record.line_every_ns > 0).then(|| {
-            let every = Duration::from_nanos(record.line_every_ns);
-            (every, record.line_blocks != 0)
+        no_shared_memory: record.no_shared_memory != 0,
+        checkpoint_policy: (record.checkpoint_interval_ns > 0).then(|| {
+            let interval = Duration::from_nanos(record.checkpoint_interval_ns);
+            (interval, record.checkpoint_blocking != 0)
         }),
         epoch: record.epoch,
         progress: record.progress,
@@ -320,13 +323,13 @@ pub(crate) fn since_epoch() -> Duration {
 }
 
 /// Like [`find`], without a round trip to the page server: for clients that poll.
-pub fn poll(station: &mut Station, number: u64) -> std::result::Result<Program, ProgramError> {
+pub fn poll(station: &mut Station, number: u64) -> std::result::Result<Job, JobError> {
     station.transaction(|tx| {
         let last = directory(tx)?.map_or(0, |directory| directory.last);
         Ok(match record(tx, number)? {
             Some(record) => Ok(describe(tx, record)?),
-            None if (1..=last).contains(&number) => Err(ProgramError::Expired(number)),
-            None => Err(ProgramError::Unknown(number)),
+            None if (1..=last).contains(&number) => Err(JobError::Expired(number)),
+            None => Err(JobError::Unknown(number)),
         })
     })?
 }
@@ -334,28 +337,28 @@ pub fn poll(station: &mut Station, number: u64) -> std::result::Result<Program, 
 /// Ends a running job. Returns `false` if it had already ended.
 ///
 /// # Errors
-/// [`TeamError::Fenced`] if [`Ending::observer`] has been declared failed.
-pub fn finish(station: &mut Station, number: u64, ending: &Ending<'_>) -> Result<bool> {
-    let rest = Block::upload(station, ending.rest)?;
-    let state = match ending.failure {
+/// [`TeamError::Fenced`] if [`JobExit::observer`] has been declared failed.
+pub fn finish(station: &mut Station, number: u64, exit: &JobExit<'_>) -> Result<bool> {
+    let output_tail = Block::upload(station, exit.output_tail)?;
+    let state = match exit.failure {
         Some(_) => State::Failed,
         None => State::Ended,
     };
     let ended = end(station, number, state, |tx, record| {
         // A takeover writes the record, so this transaction conflicts with it and checks again.
-        if !tx.is_alive(ending.observer) {
+        if !tx.is_alive(exit.observer) {
             return Err(TeamError::Fenced.into());
         }
-        record.rest = Block::adopt(rest, tx)?;
-        record.exit_code = ending.exit_code.into();
-        if let Some(failure) = ending.failure {
+        record.output_tail = Block::adopt(output_tail, tx)?;
+        record.exit_code = exit.exit_code.into();
+        if let Some(failure) = exit.failure {
             record.failure = tx.alloc_slice_from(failure.as_bytes())?;
         }
         Ok(())
     });
-    if let Some(rest) = rest.filter(|_| !matches!(ended, Ok(true))) {
+    if let Some(output_tail) = output_tail.filter(|_| !matches!(ended, Ok(true))) {
         // If this fails too, the block is freed when the session ends.
-        let _ = station.transaction(|tx| rest.abandon(tx));
+        let _ = station.transaction(|tx| output_tail.abandon(tx));
     }
     ended
 }
@@ -382,7 +385,10 @@ fn end(
         }
         change(tx, &mut record)?;
         job::State::close(tx, number)?;
-        record.state = State::ALL.iter().position(|one| *one == state).unwrap_or(0) as u64;
+        record.state = State::ALL
+            .iter()
+            .position(|candidate| *candidate == state)
+            .unwrap_or(0) as u64;
         record.ended_ns = since_epoch().as_nanos() as u64;
         tx.set(at, record)?;
         Ok(true)
@@ -390,14 +396,14 @@ fn end(
 }
 
 /// Has a program begin anew with so many seats, in memory of its own.
-pub fn grow(station: &mut Station, number: u64, seats: usize) -> Result<()> {
+pub fn restart_with_workers(station: &mut Station, number: u64, workers: usize) -> Result<()> {
     station.transaction(|tx| {
         let Some(at) = record(tx, number)? else {
             return Ok(());
         };
         let record = tx.get_mut(at)?;
-        if record.is_running() && (record.seats as usize) < seats && seats <= SEATS_MAX {
-            record.seats = seats as u64;
+        if record.is_running() && (record.workers as usize) < workers && workers <= SLOTS_MAX {
+            record.workers = workers as u64;
             record.epoch += 1;
             let memory = std::mem::take(&mut record.memory);
             catalog::release(tx, bytes_of(memory), number)?;
@@ -406,10 +412,10 @@ pub fn grow(station: &mut Station, number: u64, seats: usize) -> Result<()> {
     })
 }
 
-impl Program {
+impl Job {
     /// What tells its team from that of any other program, and from those that it had with fewer seats.
     #[must_use]
-    pub fn team(&self) -> String {
+    pub fn team_name(&self) -> String {
         team_name(self.number, self.epoch)
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use plurix::team::job;
 use plurix::{Incarnation, Ptr, Result, Station, Transaction, plain};
 
-use crate::SEATS_MAX;
+use crate::SLOTS_MAX;
 use crate::record::{Record, record, root};
 
 /// Longest note, in bytes.
@@ -53,7 +53,7 @@ pub(crate) fn slots<'t>(tx: &'t Transaction<'_>, number: u64) -> Result<&'t [Slo
 pub(crate) fn slot(
     tx: &mut Transaction<'_>,
     number: u64,
-    seat: usize,
+    slot_index: usize,
 ) -> Result<Option<Ptr<Slot>>> {
     match record(tx, number)? {
         Some(at) if tx.get(at)?.is_running() => {}
@@ -61,11 +61,11 @@ pub(crate) fn slot(
     }
     let name = slots_root(number);
     if let Some(slots) = tx.find_root::<[Slot]>(&name)? {
-        return Ok(slots.get(seat));
+        return Ok(slots.get(slot_index));
     }
-    let slots = tx.alloc_slice::<Slot>(SEATS_MAX)?;
+    let slots = tx.alloc_slice::<Slot>(SLOTS_MAX)?;
     tx.set_root(&name, slots)?;
-    Ok(slots.get(seat))
+    Ok(slots.get(slot_index))
 }
 
 impl Slot {
@@ -84,15 +84,15 @@ impl Slot {
     }
 }
 
-/// The session of the newest worker process in slot `seat`, whichever language it is written in.
-pub(crate) fn session(tx: &Transaction<'_>, number: u64, seat: usize) -> Result<Session> {
-    if let Some(session) = job::State::session(tx, number, seat)? {
+/// The session of the newest worker process in slot `slot_index`, whichever language it is written in.
+pub(crate) fn session(tx: &Transaction<'_>, number: u64, slot_index: usize) -> Result<Session> {
+    if let Some(session) = job::State::session(tx, number, slot_index)? {
         return Ok(Session {
             pid: session.pid,
             is_alive: session.is_alive(tx),
         });
     }
-    let slot = slots(tx, number)?.get(seat);
+    let slot = slots(tx, number)?.get(slot_index);
     Ok(slot.map_or_else(Session::default, |slot| slot.session(tx)))
 }
 
@@ -110,14 +110,14 @@ pub(crate) fn set_note(tx: &mut Transaction<'_>, slot: Ptr<Slot>, note: &str) ->
     tx.free(old)
 }
 
-/// Registers the session of `station` as the worker in slot `seat` of job `number`. Every worker
+/// Registers the session of `station` as the worker in slot `slot_index` of job `number`. Every worker
 /// process calls this first. When the session ends, the process's station kills and restarts it.
 ///
 /// Returns `false` if the job is not running; the process must then exit with code 0.
-pub fn register(station: &mut Station, number: u64, seat: usize) -> Result<bool> {
+pub fn register(station: &mut Station, number: u64, slot_index: usize) -> Result<bool> {
     station.latest()?;
     station.transaction(|tx| {
-        let Some(at) = slot(tx, number, seat)? else {
+        let Some(at) = slot(tx, number, slot_index)? else {
             return Ok(false);
         };
         let incarnation = tx.incarnation().0;
@@ -128,18 +128,18 @@ pub fn register(station: &mut Station, number: u64, seat: usize) -> Result<bool>
     })
 }
 
-/// Whether job `number` is running, and the transaction's session is the worker in slot `seat`.
+/// Whether job `number` is running, and the transaction's session is the worker in slot `slot_index`.
 /// A worker that was declared failed must not touch the job's memory, which may have been reused.
-pub fn is_registered(tx: &Transaction<'_>, number: u64, seat: usize) -> Result<bool> {
-    let Some((at, slot)) = record(tx, number)?.zip(slots(tx, number)?.get(seat)) else {
+pub fn is_registered(tx: &Transaction<'_>, number: u64, slot_index: usize) -> Result<bool> {
+    let Some((at, slot)) = record(tx, number)?.zip(slots(tx, number)?.get(slot_index)) else {
         return Ok(false);
     };
     Ok(tx.get(at)?.is_running() && slot.incarnation == tx.incarnation().0)
 }
 
 pub(crate) fn has_live_worker(tx: &Transaction<'_>, job: &Record) -> Result<bool> {
-    for seat in 0..(job.seats as usize).min(SEATS_MAX) {
-        if session(tx, job.number, seat)?.is_alive {
+    for slot_index in 0..(job.workers as usize).min(SLOTS_MAX) {
+        if session(tx, job.number, slot_index)?.is_alive {
             return Ok(true);
         }
     }
@@ -164,15 +164,15 @@ pub(crate) fn waiting(tx: &Transaction<'_>, record: &Record) -> Result<Option<St
     if !record.is_running() {
         return Ok(None);
     }
-    let free = record.free_seats(tx).len();
+    let free = record.free_slots(tx).len();
     if free > 0 {
         return Ok(Some(format!(
             "a station to run {free} of its {} workers; start one with 'plurix station'",
-            record.seats
+            record.workers
         )));
     }
     let mut notes = Vec::new();
-    for (seat, slot) in slots(tx, record.number)?.iter().enumerate() {
+    for (slot_index, slot) in slots(tx, record.number)?.iter().enumerate() {
         if slot.wanted_bytes > 0 {
             let mebibytes = slot.wanted_bytes >> 20;
             return Ok(Some(format!(
@@ -182,7 +182,7 @@ pub(crate) fn waiting(tx: &Transaction<'_>, record: &Record) -> Result<Option<St
         }
         let note = slot.note(tx)?;
         if !note.is_empty() {
-            notes.push(format!("worker {seat}, which {note}"));
+            notes.push(format!("worker {slot_index}, which {note}"));
         }
     }
     // Workers that restart because a peer does have the least informative notes, so show several.

@@ -5,14 +5,14 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use plurix::team::{Consistency, LineOptions, job};
+use plurix::team::{CheckpointPolicy, Consistency, job};
 use plurix::zerocopy::FromZeros;
 use plurix::{ErrorKind, Result, Station, Transaction};
 
 use crate::catalog::{self, ACTIVE, Block};
 use crate::record::{Record, directory_mut, root, since_epoch};
-use crate::rust::NO_MODEL;
-use crate::{Language, ProgramError, SEATS_MAX, UNIT_BYTES, executable};
+use crate::rust_job::NO_MODEL;
+use crate::{CHUNK_BYTES, JobError, Language, SLOTS_MAX, executable};
 
 /// Maximum number of sessions in which a submission is attempted.
 const ATTEMPTS_MAX: u32 = 5;
@@ -42,14 +42,14 @@ pub struct Submission {
     /// regions, or `None` for those that the program chooses.
     pub rust_model: Option<Consistency>,
     /// Stations of one host have memory of their own each, as if each were on another one.
-    pub is_apart: bool,
+    pub no_shared_memory: bool,
     /// When it takes recovery lines.
-    pub lines: Option<LineOptions>,
+    pub checkpoints: Option<CheckpointPolicy>,
 }
 
 /// What the heap has of that as texts: each ends with a zero, and none has one.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Texts {
+pub(crate) struct Invocation {
     pub(crate) path: OsString,
     /// As it was called.
     pub(crate) name: OsString,
@@ -59,8 +59,8 @@ pub(crate) struct Texts {
     pub(crate) environment: Vec<OsString>,
 }
 
-impl Texts {
-    fn write(submission: &Submission, path: &Path) -> Vec<u8> {
+impl Invocation {
+    fn encode(submission: &Submission, path: &Path) -> Vec<u8> {
         let count = submission.arguments.len().to_string();
         let mut bytes = Vec::new();
         let mut put = |text: &OsStr| {
@@ -81,7 +81,7 @@ impl Texts {
         bytes
     }
 
-    pub(crate) fn read(bytes: &[u8]) -> Self {
+    pub(crate) fn decode(bytes: &[u8]) -> Self {
         let texts = bytes.split(|byte| *byte == 0);
         let mut texts = texts.map(|text| OsString::from_vec(text.to_vec()));
         let mut next = || texts.next().unwrap_or_default();
@@ -99,7 +99,7 @@ impl Texts {
 
     /// Removes the environment from encoded texts. A finished job retains only its command.
     pub(crate) fn without_environment(bytes: &[u8]) -> Vec<u8> {
-        let count = 4 + Self::read(bytes).arguments.len();
+        let count = 4 + Self::decode(bytes).arguments.len();
         let texts = bytes.split_inclusive(|byte| *byte == 0);
         texts.take(count).flatten().copied().collect()
     }
@@ -119,64 +119,64 @@ impl Texts {
 pub fn submit(
     station: &mut Station,
     submission: &Submission,
-) -> std::result::Result<u64, ProgramError> {
-    submit_and(station, submission, |_, _| Ok(()))
+) -> std::result::Result<u64, JobError> {
+    submit_with(station, submission, |_, _| Ok(()))
 }
 
-/// As [`submit`], and does what `note` does with the program's number in the same transaction: so whoever finds its note
+/// As [`submit`], and does what `on_create` does with the program's number in the same transaction: so whoever finds its note
 /// finds the program, and whoever has lost one has lost both.
-pub fn submit_and(
+pub fn submit_with(
     station: &mut Station,
     submission: &Submission,
-    mut note: impl FnMut(&mut Transaction<'_>, u64) -> Result<()>,
-) -> std::result::Result<u64, ProgramError> {
-    let seats = usize::from(submission.workers);
-    if !(1..=SEATS_MAX).contains(&seats) {
-        let found = seats as u64;
-        return Err(ProgramError::Seats { found });
+    mut on_create: impl FnMut(&mut Transaction<'_>, u64) -> Result<()>,
+) -> std::result::Result<u64, JobError> {
+    let workers = usize::from(submission.workers);
+    if !(1..=SLOTS_MAX).contains(&workers) {
+        let found = workers as u64;
+        return Err(JobError::WorkerCount { found });
     }
-    let memory_bytes = submission.memory_bytes.next_multiple_of(UNIT_BYTES as u64);
-    if !(UNIT_BYTES as u64..=MEMORY_BYTES_MAX).contains(&memory_bytes) {
+    let memory_bytes = submission.memory_bytes.next_multiple_of(CHUNK_BYTES as u64);
+    if !(CHUNK_BYTES as u64..=MEMORY_BYTES_MAX).contains(&memory_bytes) {
         let found = submission.memory_bytes;
-        return Err(ProgramError::Memory { found });
+        return Err(JobError::MemorySize { found });
     }
-    let file = |source| ProgramError::File {
+    let file_error = |source| JobError::File {
         path: submission.path.clone(),
         source,
     };
-    let path = submission.path.canonicalize().map_err(file)?;
-    let bytes = std::fs::read(&path).map_err(file)?;
+    let path = submission.path.canonicalize().map_err(file_error)?;
+    let bytes = std::fs::read(&path).map_err(file_error)?;
     let language = executable::check(&submission.path, &bytes)?;
     let mut record = Record::new_zeroed();
-    record.seats = seats as u64;
-    record.executable_sum = crc32fast::hash(&bytes).into();
-    (record.allocated_bytes, record.shared_bytes) = (memory_bytes, memory_bytes);
+    record.workers = workers as u64;
+    record.executable_crc = crc32fast::hash(&bytes).into();
+    (record.malloc_bytes, record.shared_bytes) = (memory_bytes, memory_bytes);
     record.models = submission.models.map(|model| model as u64);
     if language == Language::Rust {
         record.models[1] = submission.rust_model.map_or(NO_MODEL, |model| model as u64);
     }
-    let note = |tx: &mut Transaction<'_>, number| {
+    let on_create = |tx: &mut Transaction<'_>, number| {
         if language == Language::Rust {
             job::State::create(tx, number)?;
         }
-        note(tx, number)
+        on_create(tx, number)
     };
-    record.is_apart = submission.is_apart.into();
-    let every = submission
-        .lines
-        .map(|lines| lines.every.max(Duration::from_nanos(1)));
-    record.line_every_ns = every.map_or(0, |every| every.as_nanos() as u64);
-    record.line_blocks = submission
-        .lines
-        .is_some_and(LineOptions::is_blocking)
+    record.no_shared_memory = submission.no_shared_memory.into();
+    let interval = submission
+        .checkpoints
+        .map(|checkpoints| checkpoints.interval.max(Duration::from_nanos(1)));
+    record.checkpoint_interval_ns = interval.map_or(0, |interval| interval.as_nanos() as u64);
+    record.checkpoint_blocking = submission
+        .checkpoints
+        .is_some_and(CheckpointPolicy::is_blocking)
         .into();
     record.submitted_ns = since_epoch().as_nanos() as u64;
-    let texts = Texts::write(submission, &path);
+    let invocation = Invocation::encode(submission, &path);
     Ok(create(
         station,
         record,
-        [&bytes, &texts, &submission.input],
-        note,
+        [&bytes, &invocation, &submission.input],
+        on_create,
     )?)
 }
 
@@ -185,10 +185,10 @@ pub(crate) fn create(
     station: &mut Station,
     record: Record,
     files: [&[u8]; 3],
-    mut note: impl FnMut(&mut Transaction<'_>, u64) -> Result<()>,
+    mut on_create: impl FnMut(&mut Transaction<'_>, u64) -> Result<()>,
 ) -> Result<u64> {
     for _ in 1..ATTEMPTS_MAX {
-        match try_create(station, record, files, &mut note) {
+        match try_create(station, record, files, &mut on_create) {
             Err(error) if matches!(error.kind(), ErrorKind::OutcomeUnknown | ErrorKind::NotRun) => {
             }
             result => return result,
@@ -199,7 +199,7 @@ pub(crate) fn create(
             for number in catalog::all(tx)? {
                 if let Some(at) = crate::record::record(tx, number)?
                     && tx.get(at)?.submitted_ns == record.submitted_ns
-                    && tx.get(at)?.executable_sum == record.executable_sum
+                    && tx.get(at)?.executable_crc == record.executable_crc
                 {
                     tx.durable();
                     return Ok(Some(number));
@@ -211,7 +211,7 @@ pub(crate) fn create(
             return Ok(number);
         }
     }
-    try_create(station, record, files, note)
+    try_create(station, record, files, on_create)
 }
 
 /// Uploads a job's executable, texts and input, then publishes its record under the next number.
@@ -219,10 +219,10 @@ fn try_create(
     station: &mut Station,
     record: Record,
     files: [&[u8]; 3],
-    mut note: impl FnMut(&mut Transaction<'_>, u64) -> Result<()>,
+    mut on_create: impl FnMut(&mut Transaction<'_>, u64) -> Result<()>,
 ) -> Result<u64> {
     let executable = Block::upload(station, files[0])?;
-    let texts = Block::upload(station, files[1])?;
+    let invocation = Block::upload(station, files[1])?;
     let input = Block::upload(station, files[2])?;
     station.transaction(|tx| {
         let mut active = catalog::active(tx)?;
@@ -234,12 +234,12 @@ fn try_create(
         let mut record = record;
         record.number = number;
         record.executable = Block::adopt(executable, tx)?;
-        record.texts = Block::adopt(texts, tx)?;
+        record.invocation = Block::adopt(invocation, tx)?;
         record.input = Block::adopt(input, tx)?;
         record.progress = tx.alloc(0)?;
         let record = tx.alloc(record)?;
         tx.set_root(&root(number), record)?;
-        note(tx, number)?;
+        on_create(tx, number)?;
         tx.durable();
         Ok(number)
     })
@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_read_as_they_were_written() {
+    fn invocation_round_trips() {
         let submission = Submission {
             path: "/bin/fft".into(),
             arguments: ["-p4", "", "a b"].map(OsString::from).to_vec(),
@@ -261,16 +261,16 @@ mod tests {
             memory_bytes: 0,
             models: [Consistency::Weak; 2],
             rust_model: None,
-            is_apart: false,
-            lines: None,
+            no_shared_memory: false,
+            checkpoints: None,
         };
-        let texts = Texts::read(&Texts::write(&submission, &submission.path));
+        let invocation = Invocation::decode(&Invocation::encode(&submission, &submission.path));
         assert_eq!(
-            (&*texts.path, &*texts.directory),
+            (&*invocation.path, &*invocation.directory),
             (OsStr::new("/bin/fft"), OsStr::new("/tmp"))
         );
-        assert_eq!(texts.arguments, submission.arguments);
-        assert_eq!(texts.environment, ["HOME=/root", "EMPTY="]);
-        assert_eq!(texts.command(), ["fft", "-p4", "", "a b"]);
+        assert_eq!(invocation.arguments, submission.arguments);
+        assert_eq!(invocation.environment, ["HOME=/root", "EMPTY="]);
+        assert_eq!(invocation.command(), ["fft", "-p4", "", "a b"]);
     }
 }

@@ -3,9 +3,9 @@
 //! | the process | then |
 //! |---|---|
 //! | exits with code 0 | nothing: it has recorded the end of the job |
-//! | exits with [`LOST`], is killed, or is declared failed | it is restarted immediately |
-//! | exits with [`RETRY`], or runs out of memory | it is restarted after a back-off |
-//! | exits with [`EXCLUDED`] | the station gives up all its slots of the job |
+//! | exits with [`EXIT_RESTART`], is killed, or is declared failed | it is restarted immediately |
+//! | exits with [`EXIT_RETRY`], or runs out of memory | it is restarted after a back-off |
+//! | exits with [`EXIT_EXCLUDED`] | the station gives up all its slots of the job |
 //! | exits with another code, or crashes | the job fails |
 //!
 //! A Rust process does not record the end of its job. Unless it asks for a restart, its exit ends
@@ -23,14 +23,14 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::oom::OomWatch;
 use crate::restart::{Cause, Restarts};
-use crate::rust::Capture;
+use crate::rust_job::Capture;
 use crate::slots::Session;
-use crate::{EXCLUDED, LOST, RETRY};
+use crate::{EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY};
 
 /// Bytes that are kept of the end of a process's messages.
 const MESSAGES_BYTES_MAX: usize = 16 << 10;
 /// Exit codes of processes that a signal has ended begin here.
-const SIGNALS: i32 = 128;
+const SIGNAL_EXIT_BASE: i32 = 128;
 /// Time for a process to exit by itself after it has left the cluster.
 const EXIT_GRACE: Duration = Duration::from_millis(100);
 /// A process that has not joined the cluster after this time is reported.
@@ -53,8 +53,8 @@ pub(crate) struct Exit {
     pub(crate) code: i32,
     /// Why the job has failed, unless the program chose the exit code.
     pub(crate) failure: Option<String>,
-    /// See [`Ending::rest`](crate::Ending::rest).
-    pub(crate) rest: Vec<u8>,
+    /// See [`Ending::output_tail`](crate::Ending::output_tail).
+    pub(crate) output_tail: Vec<u8>,
 }
 
 impl Exit {
@@ -62,7 +62,7 @@ impl Exit {
         Self {
             code,
             failure: Some(failure),
-            rest: Vec::new(),
+            output_tail: Vec::new(),
         }
     }
 }
@@ -71,12 +71,12 @@ impl Exit {
 #[derive(Debug, Default)]
 pub(crate) struct Supervisor {
     state: Mutex<State>,
-    ended: Condvar,
+    stopped: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    is_over: bool,
+    is_stopped: bool,
     has_exited: bool,
     process: Option<Process>,
     restarts: Restarts,
@@ -89,7 +89,7 @@ struct Process {
     started: Instant,
     messages: Vec<u8>,
     /// The remaining output of a Rust process that has ended without asking for a restart.
-    rest: Option<Vec<u8>>,
+    output_tail: Option<Vec<u8>>,
     /// When the station first saw that the process's session had ended.
     dropped: Option<Instant>,
     is_declared_failed: bool,
@@ -101,11 +101,11 @@ impl Supervisor {
     }
 
     /// Kills the process and starts no other.
-    pub(crate) fn end(&self) {
+    pub(crate) fn stop(&self) {
         let mut state = self.state();
-        state.is_over = true;
+        state.is_stopped = true;
         state.process.iter().for_each(Process::kill);
-        self.ended.notify_all();
+        self.stopped.notify_all();
     }
 
     /// Takes the job's progress counter and the slot's newest session, and kills a process that the
@@ -125,7 +125,7 @@ impl Supervisor {
                     && process.dropped.get_or_insert_with(Instant::now).elapsed() >= EXIT_GRACE
             } else {
                 // The membership cannot judge a process that was never a member.
-                age >= SLOW_START && process.is_stopped()
+                age >= SLOW_START && process.is_suspended()
             };
             if has_failed {
                 process.is_declared_failed = true;
@@ -163,29 +163,29 @@ impl Supervisor {
             };
             let mut state = self.state();
             if let Some(code) = status.code()
-                && let Some(rest) = process.rest.take()
+                && let Some(output_tail) = process.output_tail.take()
             {
                 let failure = None;
                 return Some(Exit {
                     code,
                     failure,
-                    rest,
+                    output_tail,
                 });
             }
-            if status.success() || state.is_over {
+            if status.success() || state.is_stopped {
                 state.has_exited = true;
                 return None;
             }
             let (cause, text) = process.diagnose(status, oom);
             let code = match status.code() {
-                Some(LOST | RETRY) => 1,
+                Some(EXIT_RESTART | EXIT_RETRY) => 1,
                 Some(code) => code,
-                None => SIGNALS + status.signal().unwrap_or(0),
+                None => SIGNAL_EXIT_BASE + status.signal().unwrap_or(0),
             };
             let Some(cause) = cause else {
-                let rest = process.rest.unwrap_or_default();
+                let output_tail = process.output_tail.unwrap_or_default();
                 return Some(Exit {
-                    rest,
+                    output_tail,
                     ..Exit::failed(code, text)
                 });
             };
@@ -196,8 +196,8 @@ impl Supervisor {
             };
             state.last_failure = text;
             drop(
-                self.ended
-                    .wait_timeout_while(state, delay, |state| !state.is_over),
+                self.stopped
+                    .wait_timeout_while(state, delay, |state| !state.is_stopped),
             );
         }
     }
@@ -207,9 +207,9 @@ impl Supervisor {
         &self,
         start: impl Fn() -> io::Result<(Child, Channel)>,
     ) -> io::Result<Option<(ExitStatus, Process)>> {
-        // The lock is held so that `end` either finds the process or prevents its start.
+        // The lock is held so that `stop` either finds the process or prevents its start.
         let mut state = self.state();
-        if state.is_over {
+        if state.is_stopped {
             return Ok(None);
         }
         let (mut child, mut channel) = start()?;
@@ -217,7 +217,7 @@ impl Supervisor {
             pid: Pid::from_child(&child),
             started: Instant::now(),
             messages: Vec::new(),
-            rest: None,
+            output_tail: None,
             dropped: None,
             is_declared_failed: false,
         });
@@ -235,10 +235,10 @@ impl Supervisor {
         let mut process = self.state().process.take();
         if let (Channel::Files(capture), Some(process)) = (&channel, &mut process) {
             process.messages = capture.reason()?;
-            process.rest = process
+            process.output_tail = process
                 .messages
                 .is_empty()
-                .then(|| capture.rest())
+                .then(|| capture.output_tail())
                 .transpose()?;
         }
         Ok(Some(status?).zip(process))
@@ -251,7 +251,7 @@ impl Process {
         let _ = kill_process_group(self.pid, Signal::KILL);
     }
 
-    fn is_stopped(&self) -> bool {
+    fn is_suspended(&self) -> bool {
         let stat = std::fs::read(format!("/proc/{}/stat", self.pid.as_raw_nonzero()));
         let stat = stat.unwrap_or_default();
         let mut fields = stat.rsplit(|byte| *byte == b')');
@@ -276,9 +276,9 @@ impl Process {
         };
         let interrupted = Some(Cause::Interrupted);
         let signal = match status.code() {
-            Some(LOST) => return (interrupted, last("another worker was lost")),
-            Some(RETRY) => return (Some(Cause::Error), last("it reported no cause")),
-            Some(EXCLUDED) => return (None, last("this host was excluded from the job")),
+            Some(EXIT_RESTART) => return (interrupted, last("another worker was lost")),
+            Some(EXIT_RETRY) => return (Some(Cause::Error), last("it reported no cause")),
+            Some(EXIT_EXCLUDED) => return (None, last("this host was excluded from the job")),
             Some(code) => return (None, all(format!("exit code {code}"))),
             None => status.signal().unwrap_or(0),
         };
@@ -325,7 +325,7 @@ mod tests {
         let starts = Cell::new(0);
         let failure = Supervisor::default().run(|| {
             starts.set(starts.get() + 1);
-            shell(&format!("echo no address space; exit {RETRY}"))
+            shell(&format!("echo no address space; exit {EXIT_RETRY}"))
         });
         let Exit { code, failure, .. } = failure.unwrap();
         let text = failure.unwrap();

@@ -23,10 +23,10 @@
 //! the library, in the page server, in the deterministic simulator and in the model checker, and
 //! nothing in it may tell them apart.
 
-mod fingerprint;
 pub mod leader;
 mod page_set;
 pub mod replication;
+mod state_hash;
 pub mod station;
 pub mod team;
 

@@ -49,10 +49,10 @@ impl PageSet {
         let Some(words) = self.chunks.get_mut(chunk).and_then(Option::as_mut) else {
             return false;
         };
-        let was_there = words[word] & bit != 0;
+        let was_present = words[word] & bit != 0;
         words[word] &= !bit;
-        self.len -= u64::from(was_there);
-        was_there
+        self.len -= u64::from(was_present);
+        was_present
     }
 
     /// Adds all pages of `other`.
@@ -64,11 +64,11 @@ impl PageSet {
 
     /// The pages, ascending.
     pub(crate) fn iter(&self) -> impl Iterator<Item = PageNumber> {
-        self.from(PageNumber(0))
+        self.iter_from(PageNumber(0))
     }
 
     /// The pages from `first` on, ascending.
-    pub(crate) fn from(&self, first: PageNumber) -> impl Iterator<Item = PageNumber> {
+    pub(crate) fn iter_from(&self, first: PageNumber) -> impl Iterator<Item = PageNumber> {
         let (chunk, word, bit) = position(first);
         let skipped = chunk * WORDS + word;
         let words = self.chunks.iter().enumerate().skip(chunk);
@@ -129,12 +129,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_set(
-            steps in prop::collection::vec((any::<bool>(), 0u32..3000), 0..200),
+        fn matches_btree_set_model(
+            ops in prop::collection::vec((any::<bool>(), 0u32..3000), 0..200),
             first in 0u32..3000,
         ) {
             let (mut set, mut model) = (PageSet::default(), BTreeSet::new());
-            for (insert, page) in steps {
+            for (insert, page) in ops {
                 if insert {
                     prop_assert_eq!(set.insert(PageNumber(page)), model.insert(page));
                 } else {
@@ -144,7 +144,7 @@ mod tests {
                 prop_assert_eq!(set.contains(PageNumber(page)), model.contains(&page));
             }
             prop_assert!(set.iter().map(|page| page.0).eq(model.iter().copied()));
-            let rest = set.from(PageNumber(first)).map(|page| page.0);
+            let rest = set.iter_from(PageNumber(first)).map(|page| page.0);
             prop_assert!(rest.eq(model.range(first..).copied()));
         }
     }

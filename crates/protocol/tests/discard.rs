@@ -3,48 +3,49 @@
 
 use plurix_protocol::ConnectionId;
 use plurix_protocol::leader::Event;
-use plurix_wire::message::recovery_line::{
-    Basis, Discard, LineAnswer, LineRefusal, LineRequest, Offer,
+use plurix_wire::message::team_checkpoint::{
+    CheckpointBase, Discard, ShardHeader, TeamCheckpointError, TeamCheckpointRequest,
+    TeamCheckpointResponse,
 };
-use plurix_wire::message::{PageRun, ToLeader, ToStation};
+use plurix_wire::message::{PageRange, ToLeader, ToStation};
 use plurix_wire::{CheckpointStrategy, CommitNumber, PageNumber, Rank, TeamId};
 
-use crate::harness::server::{Server, ZERO, settings, wanted};
+use crate::harness::server::{Server, ZERO, checkpoint_request, settings};
 
 const TEAM: TeamId = TeamId(64);
-const DONE: LineAnswer = LineAnswer::Discarded {
+const DONE: TeamCheckpointResponse = TeamCheckpointResponse::Discarded {
     pages: 2,
-    is_settled: true,
+    is_logged: true,
 };
-const RETRY: LineAnswer = LineAnswer::Discarded {
+const RETRY: TeamCheckpointResponse = TeamCheckpointResponse::Discarded {
     pages: 0,
-    is_settled: false,
+    is_logged: false,
 };
 
-fn say(server: &mut Server, request: LineRequest) -> Option<LineAnswer> {
-    let message = ToLeader::RecoveryLine(server.sessions[0].life, request);
-    match server.say(ConnectionId(99), message).pop()? {
-        ToStation::RecoveryLine(answer) => Some(answer),
+fn send(server: &mut Server, request: TeamCheckpointRequest) -> Option<TeamCheckpointResponse> {
+    let message = ToLeader::TeamCheckpoint(server.sessions[0].tag, request);
+    match server.exchange(ConnectionId(99), message).pop()? {
+        ToStation::TeamCheckpoint(response) => Some(response),
         other => panic!("{other:?}"),
     }
 }
 
 /// Discards pages 1 and 2, and the checkpoint of [`TEAM`].
-fn discard(server: &mut Server, snapshot: CommitNumber) -> LineAnswer {
+fn discard(server: &mut Server, snapshot: CommitNumber) -> TeamCheckpointResponse {
     let request = Discard {
         team: Some(TEAM),
-        run: PageRun::new(PageNumber(1), 2),
+        range: PageRange::new(PageNumber(1), 2),
         snapshot,
     };
-    say(server, LineRequest::Discard(request)).expect("an answer")
+    send(server, TeamCheckpointRequest::Discard(request)).expect("an answer")
 }
 
 fn checkpoint(server: &mut Server) {
-    server.handle(wanted());
+    server.handle(checkpoint_request());
     // None begins if nothing has changed since the last one.
     if server.running.is_some() {
         server.collect(16);
-        assert!(server.finish(true));
+        assert!(server.finish_checkpoint(true));
     }
 }
 
@@ -55,7 +56,7 @@ fn filled(strategy: CheckpointStrategy) -> Server {
 }
 
 #[test]
-fn pages_in_memory_and_on_disk_become_zero_and_their_neighbours_do_not() {
+fn discard_zeroes_only_its_range_in_memory_and_on_disk() {
     for strategy in [CheckpointStrategy::NonBlocking, CheckpointStrategy::Log] {
         for is_on_disk in [false, true] {
             let mut server = filled(strategy);
@@ -63,7 +64,7 @@ fn pages_in_memory_and_on_disk_become_zero_and_their_neighbours_do_not() {
                 checkpoint(&mut server);
                 server.restart(false);
             }
-            let snapshot = server.leader.number();
+            let snapshot = server.leader.last_commit();
             assert_eq!(discard(&mut server, snapshot), DONE);
             for _ in 0..2 {
                 let zero = [0, 1, 2, 3].map(|page| server.page(page) == ZERO);
@@ -78,7 +79,7 @@ fn pages_in_memory_and_on_disk_become_zero_and_their_neighbours_do_not() {
 #[test]
 fn a_late_request_does_not_touch_the_next_owners_data() {
     let mut server = filled(CheckpointStrategy::NonBlocking);
-    let snapshot = server.leader.number();
+    let snapshot = server.leader.last_commit();
     assert_eq!(discard(&mut server, snapshot), DONE);
     server.commit(0, 2, 0, &[9]);
     assert_eq!(discard(&mut server, snapshot), RETRY);
@@ -88,37 +89,46 @@ fn a_late_request_does_not_touch_the_next_owners_data() {
 #[test]
 fn a_full_log_defers_a_discard() {
     let mut server = filled(CheckpointStrategy::NonBlocking);
-    let snapshot = server.leader.number();
-    server.handle(Event::Room(8));
+    let snapshot = server.leader.last_commit();
+    server.handle(Event::LogSpace(8));
     assert_eq!(discard(&mut server, snapshot), RETRY);
     assert_ne!(server.page(1), ZERO);
 }
 
 #[test]
-fn the_checkpoint_of_a_finished_team_is_forgotten() {
+fn discard_removes_the_team_checkpoint() {
     let mut server = filled(CheckpointStrategy::NonBlocking);
     let empty = server.leader.encode_state();
-    let Some(LineAnswer::Newest { formation, .. }) = say(&mut server, LineRequest::Ask(TEAM))
+    let Some(TeamCheckpointResponse::Latest { epoch, .. }) =
+        send(&mut server, TeamCheckpointRequest::GetLatest(TEAM))
     else {
         panic!("no formation");
     };
-    let offer = |cut| {
-        LineRequest::Offer(Offer {
+    let begin_shard = |ordinal| {
+        TeamCheckpointRequest::BeginShard(ShardHeader {
             team: TEAM,
-            formation,
-            cut,
-            basis: Basis::All(CommitNumber(0)),
+            epoch,
+            ordinal,
+            base: CheckpointBase::Cumulative(CommitNumber(0)),
             rank: Rank(0),
             size: 1,
         })
     };
-    say(&mut server, offer(1));
-    say(&mut server, LineRequest::Complete { state: vec![1] });
+    send(&mut server, begin_shard(1));
+    send(
+        &mut server,
+        TeamCheckpointRequest::EndShard { state: vec![1] },
+    );
     assert!(server.leader.encode_state().len() > empty.len());
-    let snapshot = server.leader.number();
+    let snapshot = server.leader.last_commit();
     assert_eq!(discard(&mut server, snapshot), DONE);
     assert_eq!(server.leader.encode_state().len(), empty.len());
     assert_eq!(server.recovered().encode_state().len(), empty.len());
-    let late = say(&mut server, offer(2));
-    assert_eq!(late, Some(LineAnswer::Refused(LineRefusal::Abandoned)));
+    let late = send(&mut server, begin_shard(2));
+    assert_eq!(
+        late,
+        Some(TeamCheckpointResponse::Rejected(
+            TeamCheckpointError::Aborted
+        ))
+    );
 }

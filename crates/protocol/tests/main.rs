@@ -1,20 +1,20 @@
 //! The tests of leader, stations and teams, driven by hand.
 
-mod checkpoints;
-mod copies;
+mod checkpoint_client;
+mod commit_token;
 mod discard;
-mod durable;
-mod engine;
+mod durability;
+mod follower_reads;
 mod harness;
-mod hostile;
-mod keeper;
-mod keeping;
-mod line_parts;
-mod loading;
-mod missing;
-mod parcels;
+mod heap_checkpoints;
+mod invalidate_mode;
+mod leader_and_station;
+mod page_loading;
+mod page_misses;
+mod protocol_violations;
 mod sequential;
+mod snoop_framing;
 mod team;
-mod team_lines;
-mod token;
-mod waiting;
+mod team_checkpoint_leader;
+mod team_checkpoint_stations;
+mod watches;

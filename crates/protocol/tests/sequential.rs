@@ -3,7 +3,7 @@
 use plurix_protocol::team::{Access, Consistency, Placement, Region, Settings};
 use plurix_protocol::{Span, Time};
 use plurix_wire::PageNumber;
-use plurix_wire::message::PageRun;
+use plurix_wire::message::PageRange;
 
 use crate::harness::team::Team;
 
@@ -12,23 +12,23 @@ const FIRST: PageNumber = PageNumber(1024);
 const PAGES: u32 = 64;
 
 /// Two stations with pages in total store order, where no time goes by.
-fn two() -> Team {
-    two_with_turns(Span(0))
+fn two_stations() -> Team {
+    two_stations_with_hold_window(Span(0))
 }
 
-fn two_with_turns(turn: Span) -> Team {
+fn two_stations_with_hold_window(hold_window: Span) -> Team {
     let settings = Settings {
-        wake_up: Span(0),
-        hold: Span(0),
-        turn,
+        wake_up_timeout: Span(0),
+        page_hold_time: Span(0),
+        max_hold_window: hold_window,
         ..Settings::default()
     };
     let mut team = Team::new(2, &settings, (1, 1, Placement::Block), None);
     for station in &mut team.stations {
         assert!(station.add_region(Region {
-            run: PageRun::new(FIRST, PAGES),
+            range: PageRange::new(FIRST, PAGES),
             consistency: Consistency::TotalStoreOrder,
-            unit: 1,
+            block_pages: 1,
             placement: Placement::FirstTouch,
         }));
     }
@@ -36,58 +36,64 @@ fn two_with_turns(turn: Span) -> Team {
 }
 
 #[test]
-fn who_stores_to_every_other_page_leaves_the_others_where_they_are() {
-    let mut team = two();
-    let pages = |station: usize| PageRun::new(FIRST, PAGES).pages().skip(station).step_by(2);
+fn strided_writes_do_not_steal_neighboring_pages() {
+    let mut team = two_stations();
+    let pages = |station: usize| {
+        PageRange::new(FIRST, PAGES)
+            .pages()
+            .skip(station)
+            .step_by(2)
+    };
     for station in [0, 1] {
         for page in pages(station) {
             team.store(station, page, 0, 1);
         }
     }
     for station in [0, 1] {
-        let mut here = pages(station).map(|page| team.stations[station].view().access(page));
+        let mut access_modes =
+            pages(station).map(|page| team.stations[station].view().access(page));
         assert!(
-            here.all(|access| access == Access::Write),
+            access_modes.all(|access| access == Access::Write),
             "station {station}"
         );
     }
 }
 
 #[test]
-fn what_is_read_behind_each_barrier_comes_by_itself() {
-    let mut team = two();
-    let mut unasked = 0;
+fn page_read_after_every_barrier_is_pushed() {
+    let mut team = two_stations();
+    let mut pushed = 0;
     for round in 0..40 {
         team.store(0, FIRST, 0, round);
         team.barrier();
-        unasked += u32::from(team.stations[1].view().access(FIRST) == Access::Read);
+        pushed += u32::from(team.stations[1].view().access(FIRST) == Access::Read);
         assert_eq!(team.load(1, FIRST, 0), round);
         team.barrier();
     }
-    assert!(unasked > 30, "{unasked}");
+    assert!(pushed > 30, "{pushed}");
 }
 
 #[test]
-fn what_nobody_reads_any_more_stays_where_it_is() {
-    let mut team = two();
+fn pushes_stop_when_page_is_no_longer_read() {
+    let mut team = two_stations();
     for round in 0..10 {
         team.store(0, FIRST, 0, round);
         team.barrier();
         assert_eq!(team.load(1, FIRST, 0), round);
         team.barrier();
     }
-    let mut came = 0;
+    let mut pushed = 0;
     for round in 0..100 {
         team.store(0, FIRST, 0, round);
         team.barrier();
-        came += u32::from(team.stations[1].view().access(FIRST) == Access::Read);
+        pushed += u32::from(team.stations[1].view().access(FIRST) == Access::Read);
     }
-    assert!(came < 30, "{came}");
+    assert!(pushed < 30, "{pushed}");
 }
 
 /// How many pages go from one station to the other while both store to all pages in no order, each so many times.
-fn moves(turn: Span, stores: u32) -> u64 {
-    let mut team = two_with_turns(turn);
+fn page_transfers(hold_window: Span, stores: u32) -> u64 {
+    let mut team = two_stations_with_hold_window(hold_window);
     let (mut now, mut done) = (Time(0), [0; 2]);
     while done != [stores; 2] {
         for station in [0, 1] {
@@ -103,33 +109,33 @@ fn moves(turn: Span, stores: u32) -> u64 {
         }
         team.deliver(0);
     }
-    team.stations.iter().map(|peer| peer.fetched()).sum()
+    team.stations.iter().map(|peer| peer.pages_fetched()).sum()
 }
 
 #[test]
-fn who_fights_for_pages_has_them_for_its_turn() {
-    let without = moves(Span(0), 20_000);
-    let with = moves(Settings::default().turn, 20_000);
+fn hold_window_reduces_transfers_of_contended_pages() {
+    let without = page_transfers(Span(0), 20_000);
+    let with = page_transfers(Settings::default().max_hold_window, 20_000);
     assert!(20 * with < without, "{with} in place of {without}");
 }
 
 #[test]
-fn who_hands_a_word_to_and_fro_has_no_turn_to_wait_in() {
-    let mut team = two_with_turns(Settings::default().turn);
-    let (mut now, mut said) = (Time(0), 0);
-    while said < 200_u8 {
+fn ping_pong_is_not_delayed_by_hold_window() {
+    let mut team = two_stations_with_hold_window(Settings::default().max_hold_window);
+    let (mut now, mut counter) = (Time(0), 0);
+    while counter < 200_u8 {
         for station in [0, 1] {
             now = now + Span::from_micros(1);
             team.tick(now);
-            let access = match usize::from(said) % 2 == station {
+            let access = match usize::from(counter) % 2 == station {
                 true => Access::Write,
                 // Until it finds the other's word.
                 false => Access::Read,
             };
             if team.access(station, FIRST, access) && access == Access::Write {
                 let view = team.stations[station].view_mut();
-                assert!(view.store(FIRST, 0, said));
-                said += 1;
+                assert!(view.store(FIRST, 0, counter));
+                counter += 1;
             }
         }
         team.deliver(0);

@@ -3,7 +3,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use plurix_protocol::team::{Access, Placement, Settings, Ticket};
 use plurix_protocol::{Span, Time};
-use plurix_wire::message::PageRun;
+use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{ToPeer, WeakMessage};
 use plurix_wire::{PageNumber, Rank, SyncId};
 use proptest::prelude::*;
@@ -12,7 +12,7 @@ use crate::harness::team::{LOCK, Team};
 
 const PAGES: u32 = 12;
 /// Pages that are under way at most when they were asked for ahead of need.
-const UNDER_WAY: u32 = 6;
+const PREFETCH_IN_FLIGHT_MAX: u32 = 6;
 const COUNTER: SyncId = SyncId(9);
 /// The page and byte that the lock guards.
 const GUARDED: (PageNumber, usize) = (PageNumber(3), 100);
@@ -20,18 +20,18 @@ const GUARDED: (PageNumber, usize) = (PageNumber(3), 100);
 const P: PageNumber = PageNumber(0);
 
 /// A team of so many.
-fn team_of(size: u16, placement: Placement, unit: u32) -> Team {
+fn team_of(size: u16, placement: Placement, block_pages: u32) -> Team {
     let settings = Settings {
         read_ahead: 4,
-        under_way: UNDER_WAY,
-        change_bytes: 200,
+        max_in_flight: PREFETCH_IN_FLIGHT_MAX,
+        diff_batch_bytes: 200,
         ..Settings::default()
     };
-    Team::new(size, &settings, (PAGES, unit, placement), None)
+    Team::new(size, &settings, (PAGES, block_pages, placement), None)
 }
 
 #[test]
-fn after_a_barrier_everybody_reads_what_anybody_wrote() {
+fn barrier_makes_all_writes_visible() {
     let mut team = team_of(3, Placement::FirstTouch, 1);
     team.store(1, P, 5, 1);
     team.barrier();
@@ -42,26 +42,26 @@ fn after_a_barrier_everybody_reads_what_anybody_wrote() {
     team.store(1, P, 8, 4);
     team.barrier();
     for station in 0..3 {
-        let bytes = [5, 6, 7, 8].map(|at| team.load(station, P, at));
+        let bytes = [5, 6, 7, 8].map(|offset| team.load(station, P, offset));
         assert_eq!(bytes, [1, 2, 3, 4], "station {station}");
     }
 }
 
 #[test]
-fn what_nobody_else_has_costs_nothing() {
+fn unshared_page_needs_no_protection_changes() {
     let mut team = team_of(2, Placement::Block, 1);
     team.store(0, P, 0, 1);
-    let calls = team.stations[0].view().calls;
+    let calls = team.stations[0].view().set_access_calls;
     for round in 0..10 {
         team.barrier();
         assert_eq!(team.stations[0].view().access(P), Access::Write);
         team.store(0, P, 0, round);
     }
-    assert_eq!(team.stations[0].view().calls, calls);
+    assert_eq!(team.stations[0].view().set_access_calls, calls);
 }
 
 #[test]
-fn a_copy_that_nobody_wrote_to_is_kept() {
+fn unmodified_copy_survives_barrier() {
     let mut team = team_of(2, Placement::Block, 1);
     team.store(0, P, 0, 1);
     team.barrier();
@@ -74,11 +74,14 @@ fn a_copy_that_nobody_wrote_to_is_kept() {
 }
 
 #[test]
-fn pages_that_came_and_pages_that_others_wrote_are_counted() {
+fn fetches_and_write_notices_are_counted() {
     let mut team = team_of(2, Placement::Block, 1);
     let counts = |team: &Team, station: usize| -> (u64, u64) {
         let peer = &team.stations[station];
-        (peer.fetched(), peer.notices().map(|(_, pages)| pages).sum())
+        (
+            peer.pages_fetched(),
+            peer.invalidation_counts().map(|(_, pages)| pages).sum(),
+        )
     };
     team.store(0, P, 0, 1);
     team.barrier();
@@ -103,7 +106,7 @@ fn pages_that_came_and_pages_that_others_wrote_are_counted() {
 }
 
 #[test]
-fn a_page_moves_to_its_sole_writer() {
+fn home_migrates_to_sole_writer() {
     let mut team = team_of(2, Placement::Block, 1);
     team.store(0, P, 0, 1);
     team.barrier();
@@ -120,28 +123,28 @@ fn a_page_moves_to_its_sole_writer() {
 }
 
 /// Pages that a station has asked for on the wire to `home`.
-fn fetched(team: &Team, from: usize, home: Rank) -> u32 {
-    let wire = team.wires.get(&(Rank(from as u16), home));
-    let messages = wire.into_iter().flatten();
+fn pages_requested(team: &Team, from: usize, home: Rank) -> u32 {
+    let link = team.links.get(&(Rank(from as u16), home));
+    let messages = link.into_iter().flatten();
     let fetches = messages.filter_map(|message| match message {
-        ToPeer::Weak(WeakMessage::Fetch { run, .. }) => Some(run.count),
+        ToPeer::Weak(WeakMessage::Fetch { range, .. }) => Some(range.count),
         _ => None,
     });
     fetches.sum()
 }
 
 #[test]
-fn what_is_wished_for_is_asked_for_as_earlier_pages_come() {
+fn prefetch_continues_as_earlier_pages_arrive() {
     let home = Rank(0);
     let mut team = team_of(2, Placement::Cyclic(PAGES), 1);
-    let all = PageRun::new(PageNumber(0), PAGES);
+    let all = PageRange::new(PageNumber(0), PAGES);
     team.stations[1].prefetch(all);
-    let mut most = 0;
+    let mut peak = 0;
     while team.deliver(0) {
-        team.post();
-        most = most.max(fetched(&team, 1, home));
+        team.run_commands();
+        peak = peak.max(pages_requested(&team, 1, home));
     }
-    assert_eq!(most, UNDER_WAY);
+    assert_eq!(peak, PREFETCH_IN_FLIGHT_MAX);
     for page in all.pages() {
         assert!(team.access(1, page, Access::Read), "{page}");
     }
@@ -153,24 +156,24 @@ fn what_is_wished_for_is_asked_for_as_earlier_pages_come() {
     team.barrier();
     team.stations[1].prefetch(all);
     team.arrive(1, None);
-    team.post();
-    assert_eq!(fetched(&team, 1, home), UNDER_WAY);
+    team.run_commands();
+    assert_eq!(pages_requested(&team, 1, home), PREFETCH_IN_FLIGHT_MAX);
     team.arrive(0, None);
     while team.deliver(0) {}
     assert!(!team.access(1, PageNumber(PAGES - 1), Access::Read));
 }
 
 #[test]
-fn a_run_that_is_waited_for_is_asked_for_in_parts() {
+fn large_range_is_fetched_in_chunks() {
     let mut team = team_of(2, Placement::Cyclic(PAGES), 1);
-    let all = PageRun::new(PageNumber(0), PAGES);
+    let all = PageRange::new(PageNumber(0), PAGES);
     loop {
-        let ready = team.stations[1].access_run(all, Access::Write);
+        let ready = team.stations[1].access_range(all, Access::Write);
         if ready.expect("the team goes on") {
             break;
         }
-        team.post();
-        assert!(fetched(&team, 1, Rank(0)) <= UNDER_WAY);
+        team.run_commands();
+        assert!(pages_requested(&team, 1, Rank(0)) <= PREFETCH_IN_FLIGHT_MAX);
         assert!(team.deliver(0), "nothing can bring the rest");
     }
     let view = team.stations[1].view();
@@ -179,9 +182,9 @@ fn a_run_that_is_waited_for_is_asked_for_in_parts() {
 
 /// Found by the simulator: `team --seed 15964`.
 #[test]
-fn a_page_behind_one_of_another_home_in_its_unit_is_asked_for() {
+fn page_is_fetched_when_its_block_has_several_homes() {
     let mut team = team_of(2, Placement::FirstTouch, 4);
-    let one = PageRun::new(PageNumber(1), 1);
+    let one = PageRange::new(PageNumber(1), 1);
     team.stations[1].prefetch(one);
     while team.deliver(0) {}
     // Station 0 manages all of them, so that no message will have it ask again.
@@ -191,7 +194,7 @@ fn a_page_behind_one_of_another_home_in_its_unit_is_asked_for() {
 
 /// Found by the simulator: `team --seed 19282`.
 #[test]
-fn a_lock_names_what_its_last_holder_wrote_before_it_came_to_the_barrier() {
+fn lock_grant_covers_writes_of_holder_waiting_at_barrier() {
     let [reader, home, writer] = [0, 1, 2].map(Rank);
     let page = PageNumber(PAGES / 3);
     let mut team = team_of(3, Placement::Block, 1);
@@ -215,40 +218,43 @@ fn a_lock_names_what_its_last_holder_wrote_before_it_came_to_the_barrier() {
 }
 
 #[test]
-fn a_flag_names_what_was_still_under_way_when_its_station_came_to_the_barrier() {
+fn flag_covers_writes_in_transit_at_barrier_arrival() {
     let [reader, _, writer] = [0, 1, 2].map(Rank);
     let (page, flag) = (PageNumber(PAGES / 3), SyncId(4));
     let mut team = team_of(3, Placement::Block, 1);
     assert_eq!(team.load(0, page, 0), 0);
     team.store(2, page, 0, 7);
-    let raised = team.stations[2].raise(flag, 1);
-    raised.expect("the team goes on");
+    let result = team.stations[2].set_flag(flag, 1);
+    result.expect("the team goes on");
     team.arrive(2, None);
     while team.deliver_on(writer, reader) {}
-    let is_raised = |team: &mut Team| {
-        let is_raised = team.stations[0].is_raised(flag, 1);
-        is_raised.expect("the team goes on")
+    let is_set = |team: &mut Team| {
+        let is_set = team.stations[0].poll_flag(flag, 1);
+        is_set.expect("the team goes on")
     };
-    while !is_raised(&mut team) {
+    while !is_set(&mut team) {
         assert!(team.deliver(0));
     }
     assert_eq!(team.load(0, page, 0), 7);
 }
 
 #[test]
-fn what_is_brought_reaches_everybody() {
+fn barrier_contributions_reach_all_stations() {
     let mut team = team_of(3, Placement::Block, 1);
     team.arrive(0, None);
     team.arrive(1, Some(vec![1]));
     team.arrive(2, Some(vec![2, 2]));
     while team.deliver(1) {}
     for peer in &team.stations {
-        assert_eq!(*peer.brought(), [None, Some(vec![1]), Some(vec![2, 2])]);
+        assert_eq!(
+            *peer.contributions(),
+            [None, Some(vec![1]), Some(vec![2, 2])]
+        );
     }
 }
 
 #[test]
-fn a_lock_stays_until_somebody_wants_it() {
+fn lock_stays_cached_until_requested() {
     let mut team = team_of(2, Placement::Block, 1);
     while !team.acquire(1, LOCK) {
         assert!(team.deliver(0));
@@ -267,7 +273,7 @@ fn a_lock_stays_until_somebody_wants_it() {
 }
 
 #[test]
-fn who_takes_many_locks_keeps_them_for_its_turn_and_passes_on_all_at_once() {
+fn locks_are_held_for_hold_window_then_transferred_together() {
     let mut team = team_of(2, Placement::Block, 1);
     let mut now = Time(0);
     let mut use_all = |team: &mut Team, station: usize| {
@@ -301,35 +307,35 @@ fn who_takes_many_locks_keeps_them_for_its_turn_and_passes_on_all_at_once() {
 }
 
 #[test]
-fn who_waits_for_a_flag_sees_what_was_written_before_it() {
+fn flag_waiter_sees_earlier_writes() {
     let flag = SyncId(4);
     let mut team = team_of(3, Placement::Block, 1);
     // A copy that is out of date in time.
     assert_eq!(team.load(2, P, 5), 0);
-    let is_raised = |team: &mut Team| {
-        let is_raised = team.stations[2].is_raised(flag, 2);
-        is_raised.expect("the team goes on")
+    let is_set = |team: &mut Team| {
+        let is_set = team.stations[2].poll_flag(flag, 2);
+        is_set.expect("the team goes on")
     };
     for value in 1..3 {
-        assert!(!is_raised(&mut team));
+        assert!(!is_set(&mut team));
         team.store(1, P, 5, value);
-        let raised = team.stations[1].raise(flag, u64::from(value));
-        raised.expect("the team goes on");
+        let result = team.stations[1].set_flag(flag, u64::from(value));
+        result.expect("the team goes on");
         while team.deliver(0) {}
     }
-    assert!(is_raised(&mut team));
+    assert!(is_set(&mut team));
     assert_eq!(team.load(2, P, 5), 2);
 }
 
 #[test]
-fn what_was_published_is_seen_after_a_refresh() {
+fn refresh_makes_published_writes_visible() {
     let mut team = team_of(2, Placement::Block, 1);
-    let run = PageRun::new(P, 1);
+    let range = PageRange::new(P, 1);
     assert_eq!(team.load(1, P, 5), 0);
     team.store(0, P, 5, 3);
     assert_eq!(team.load(1, P, 5), 0);
     team.store(1, P, 6, 4);
-    team.stations[1].refresh_run(run);
+    team.stations[1].refresh_range(range);
     assert_eq!(team.load(1, P, 5), 3);
     assert_eq!(team.load(1, P, 6), 4, "what was stored here is not lost");
     assert_eq!(team.load(0, P, 6), 4);
@@ -337,104 +343,111 @@ fn what_was_published_is_seen_after_a_refresh() {
 
 /// What a worker does in one interval.
 #[derive(Debug, Clone)]
-enum Step {
+enum Op {
     /// Stores to a byte of a page that is this station's in this interval.
     Store(u32, u8),
     /// Loads a byte that nobody stores to in this interval.
     Load(u32, u8),
     /// Adds one to what the lock guards.
-    Locked,
-    Count,
+    LockedIncrement,
+    FetchAdd,
     Prefetch(u32, u32),
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn any_op() -> impl Strategy<Value = Op> {
     prop_oneof![
-        4 => (0..PAGES, any::<u8>()).prop_map(|(page, at)| Step::Store(page, at)),
-        4 => (0..PAGES, any::<u8>()).prop_map(|(page, at)| Step::Load(page, at)),
-        2 => Just(Step::Locked),
-        1 => Just(Step::Count),
-        1 => (0..PAGES, 1..PAGES).prop_map(|(first, count)| Step::Prefetch(first, count)),
+        4 => (0..PAGES, any::<u8>()).prop_map(|(page, offset)| Op::Store(page, offset)),
+        4 => (0..PAGES, any::<u8>()).prop_map(|(page, offset)| Op::Load(page, offset)),
+        2 => Just(Op::LockedIncrement),
+        1 => Just(Op::FetchAdd),
+        1 => (0..PAGES, 1..PAGES).prop_map(|(first, count)| Op::Prefetch(first, count)),
     ]
 }
 
 /// Where a worker stands.
 #[derive(Default)]
 struct Worker {
-    steps: VecDeque<Step>,
+    ops: VecDeque<Op>,
     has_lock: bool,
     ticket: Option<Ticket>,
     has_arrived: bool,
 }
 
 /// What a race-free program must find: bytes are shared out anew in each interval.
-struct Game {
+struct Fixture {
     team: Team,
     workers: Vec<Worker>,
     /// As of the last barrier, and stored since.
-    stored: BTreeMap<(u32, usize), u8>,
-    fresh: BTreeMap<(u32, usize), u8>,
-    locked: u8,
-    counted: u64,
-    befores: Vec<u64>,
+    before_barrier: BTreeMap<(u32, usize), u8>,
+    since_barrier: BTreeMap<(u32, usize), u8>,
+    guarded_value: u8,
+    fetch_adds: u64,
+    fetch_add_results: Vec<u64>,
     value: u8,
 }
 
-impl Game {
-    fn byte_of(&self, station: usize, at: u8) -> usize {
+impl Fixture {
+    fn owned_offset(&self, station: usize, offset: u8) -> usize {
         let size = self.team.stations.len();
         // Neighbouring bytes are different stations', and other ones' in the next interval.
         let interval = self.team.interval(station).0 as usize;
-        200 + usize::from(at) * size + (station + interval) % size
+        200 + usize::from(offset) * size + (station + interval) % size
     }
 
     /// One step of a worker; returns whether it could do anything.
-    fn step(&mut self, station: usize) -> bool {
-        let Some(step) = self.workers[station].steps.front().cloned() else {
+    fn run_next_op(&mut self, station: usize) -> bool {
+        let Some(op) = self.workers[station].ops.front().cloned() else {
             return false;
         };
-        let done = match step {
-            Step::Store(page, at) => {
-                let at = self.byte_of(station, at);
+        let done = match op {
+            Op::Store(page, offset) => {
+                let offset = self.owned_offset(station, offset);
                 let ready = self.team.access(station, PageNumber(page), Access::Write);
                 if ready {
                     self.value = self.value.wrapping_add(1);
                     let view = self.team.stations[station].view_mut();
-                    assert!(view.store(PageNumber(page), at, self.value));
-                    self.fresh.insert((page, at), self.value);
+                    assert!(view.store(PageNumber(page), offset, self.value));
+                    self.since_barrier.insert((page, offset), self.value);
                 }
                 ready
             }
-            Step::Load(page, at) => {
-                let at = self.byte_of(station, at);
+            Op::Load(page, offset) => {
+                let offset = self.owned_offset(station, offset);
                 let ready = self.team.access(station, PageNumber(page), Access::Read);
                 if ready {
                     let found = self.team.stations[station]
                         .view()
-                        .load(PageNumber(page), at);
-                    let key = (page, at);
-                    let expected = self.fresh.get(&key).or(self.stored.get(&key));
-                    assert_eq!(found, Some(expected.copied().unwrap_or(0)), "p{page}+{at}");
+                        .load(PageNumber(page), offset);
+                    let key = (page, offset);
+                    let expected = self
+                        .since_barrier
+                        .get(&key)
+                        .or(self.before_barrier.get(&key));
+                    assert_eq!(
+                        found,
+                        Some(expected.copied().unwrap_or(0)),
+                        "p{page}+{offset}"
+                    );
                 }
                 ready
             }
-            Step::Locked => self.locked(station),
-            Step::Count => self.count(station),
-            Step::Prefetch(first, count) => {
+            Op::LockedIncrement => self.locked_increment(station),
+            Op::FetchAdd => self.fetch_add(station),
+            Op::Prefetch(first, count) => {
                 let count = count.min(PAGES - first);
                 let first = PageNumber(first);
-                self.team.stations[station].prefetch(PageRun::new(first, count));
+                self.team.stations[station].prefetch(PageRange::new(first, count));
                 true
             }
         };
         if done {
-            self.workers[station].steps.pop_front();
+            self.workers[station].ops.pop_front();
         }
         done
     }
 
-    fn locked(&mut self, station: usize) -> bool {
-        let (page, at) = GUARDED;
+    fn locked_increment(&mut self, station: usize) -> bool {
+        let (page, offset) = GUARDED;
         if !self.workers[station].has_lock {
             self.workers[station].has_lock = self.team.acquire(station, LOCK);
             let holders = self.workers.iter().filter(|worker| worker.has_lock);
@@ -445,27 +458,27 @@ impl Game {
             return false;
         }
         let view = self.team.stations[station].view_mut();
-        let found = view.load(page, at).expect("the team goes on");
-        assert_eq!(found, self.locked, "under the lock");
-        self.locked = self.locked.wrapping_add(1);
-        assert!(view.store(page, at, self.locked));
+        let found = view.load(page, offset).expect("the team goes on");
+        assert_eq!(found, self.guarded_value, "under the lock");
+        self.guarded_value = self.guarded_value.wrapping_add(1);
+        assert!(view.store(page, offset, self.guarded_value));
         self.team.unlock(station);
         self.workers[station].has_lock = false;
         true
     }
 
-    fn count(&mut self, station: usize) -> bool {
+    fn fetch_add(&mut self, station: usize) -> bool {
         let peer = &mut self.team.stations[station];
         let worker = &mut self.workers[station];
         match worker.ticket {
             None => {
                 worker.ticket = Some(peer.add(COUNTER, 1).expect("the team goes on"));
-                self.counted += 1;
+                self.fetch_adds += 1;
                 false
             }
-            Some(ticket) => match peer.before(ticket) {
-                Some(before) => {
-                    self.befores.push(before);
+            Some(ticket) => match peer.take_previous_value(ticket) {
+                Some(previous) => {
+                    self.fetch_add_results.push(previous);
                     worker.ticket = None;
                     true
                 }
@@ -475,19 +488,19 @@ impl Game {
     }
 
     /// All run to the barrier and through it.
-    fn interval(&mut self, plans: Vec<Vec<Step>>, choices: &mut dyn FnMut() -> usize) {
+    fn run_interval(&mut self, plans: Vec<Vec<Op>>, choices: &mut dyn FnMut() -> usize) {
         let before = self.team.interval(0);
         for (worker, plan) in self.workers.iter_mut().zip(plans) {
-            worker.steps = plan.into();
+            worker.ops = plan.into();
             worker.has_arrived = false;
         }
-        for turn in 0.. {
-            assert!(turn < 100_000, "the team is stuck");
+        for iteration in 0.. {
+            assert!(iteration < 100_000, "the team is stuck");
             let station = choices() % self.workers.len();
             if !choices().is_multiple_of(3) {
                 self.team.deliver(choices());
-            } else if !self.step(station)
-                && self.workers[station].steps.is_empty()
+            } else if !self.run_next_op(station)
+                && self.workers[station].ops.is_empty()
                 && !std::mem::replace(&mut self.workers[station].has_arrived, true)
             {
                 self.team.arrive(station, None);
@@ -502,36 +515,36 @@ impl Game {
                 assert!(!released || all, "a barrier opens before all have come");
             }
         }
-        self.stored.append(&mut self.fresh);
+        self.before_barrier.append(&mut self.since_barrier);
     }
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
-    fn race_free_programs_find_what_was_written_before(
+    fn race_free_programs_read_the_latest_writes(
         size in 1..5_u16,
         placement in prop_oneof![
             Just(Placement::FirstTouch),
             Just(Placement::Block),
             Just(Placement::Cyclic(2)),
         ],
-        unit in prop_oneof![Just(1_u32), Just(4)],
+        block_pages in prop_oneof![Just(1_u32), Just(4)],
         plans in prop::collection::vec(
-            prop::collection::vec(prop::collection::vec(step(), 0..8), 4),
+            prop::collection::vec(prop::collection::vec(any_op(), 0..8), 4),
             1..6,
         ),
         seed in any::<u64>(),
     ) {
-        let team = team_of(size, placement, unit);
-        let mut game = Game {
+        let team = team_of(size, placement, block_pages);
+        let mut fixture = Fixture {
             workers: (0..size).map(|_| Worker::default()).collect(),
             team,
-            stored: BTreeMap::new(),
-            fresh: BTreeMap::new(),
-            locked: 0,
-            counted: 0,
-            befores: Vec::new(),
+            before_barrier: BTreeMap::new(),
+            since_barrier: BTreeMap::new(),
+            guarded_value: 0,
+            fetch_adds: 0,
+            fetch_add_results: Vec::new(),
             value: 0,
         };
         let mut state = seed | 1;
@@ -543,10 +556,10 @@ proptest! {
             (state >> 20) as usize
         };
         for plan in plans {
-            game.interval(plan, &mut choices);
+            fixture.run_interval(plan, &mut choices);
         }
-        let mut befores = game.befores;
-        befores.sort_unstable();
-        prop_assert!(befores.iter().copied().eq(0..game.counted), "{befores:?}");
+        let mut fetch_add_results = fixture.fetch_add_results;
+        fetch_add_results.sort_unstable();
+        prop_assert!(fetch_add_results.iter().copied().eq(0..fixture.fetch_adds), "{fetch_add_results:?}");
     }
 }

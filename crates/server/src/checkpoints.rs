@@ -20,16 +20,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 pub use plurix_store::{
-    Difference, ExportOptions, Exported, ImageFile, ImageState, ImageVerdict, ImportError,
-    Imported, InspectError, Inspection, PageDifference, Progress, Pruned,
+    CheckpointDiff, CheckpointFileInfo, ExportOptions, Exported, FileState, FileVerification,
+    ImportError, Imported, InspectError, Inspector, PageDiff, Progress, Pruned,
 };
 use plurix_store::{ImportOptions, RealDisk};
 use plurix_wire::ClusterId;
-pub use plurix_wire::{LineMask, PageNumber};
+pub use plurix_wire::{CacheLineMask, PageNumber};
 
 /// Looks at the checkpoints in `dir`, also while a page server runs there.
-pub fn inspect(dir: impl Into<PathBuf>) -> Result<Inspection, InspectError> {
-    Inspection::open(&RealDisk::new(dir))
+pub fn inspect(dir: impl Into<PathBuf>) -> Result<Inspector, InspectError> {
+    Inspector::open(&RealDisk::new(dir))
 }
 
 /// Removes all checkpoints in `dir` but the newest `keep`, of which two are kept at least.
@@ -50,8 +50,11 @@ pub fn import(
     is_new_cluster: bool,
     progress: Progress<'_>,
 ) -> Result<Imported, ImportError> {
-    let system = |source: io::Error| ImportError::System { source };
-    let cluster = is_new_cluster.then(draw).transpose().map_err(system)?;
+    let system_error = |source: io::Error| ImportError::System { source };
+    let cluster = is_new_cluster
+        .then(random_cluster_id)
+        .transpose()
+        .map_err(system_error)?;
     let options = ImportOptions {
         cluster,
         segment_bytes,
@@ -60,7 +63,7 @@ pub fn import(
 }
 
 /// The id of a new cluster.
-pub(crate) fn draw() -> io::Result<ClusterId> {
+pub(crate) fn random_cluster_id() -> io::Result<ClusterId> {
     let mut cluster = [0; 16];
     getrandom::fill(&mut cluster).map_err(io::Error::other)?;
     Ok(ClusterId(cluster))

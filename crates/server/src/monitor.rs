@@ -16,15 +16,15 @@ pub struct Monitor(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     wake: Arc<OwnedFd>,
-    answers: Mutex<Answers>,
-    answered: Condvar,
+    replies: Mutex<Replies>,
+    replied: Condvar,
 }
 
 /// The newest answer, and how many there were.
 #[derive(Debug, Default)]
-struct Answers {
+struct Replies {
     count: u64,
-    newest: Option<Arc<Status>>,
+    latest: Option<Arc<Status>>,
 }
 
 impl Monitor {
@@ -32,34 +32,34 @@ impl Monitor {
     pub(super) fn new(wake: Arc<OwnedFd>) -> Self {
         Self(Arc::new(Shared {
             wake,
-            answers: Mutex::default(),
-            answered: Condvar::new(),
+            replies: Mutex::default(),
+            replied: Condvar::new(),
         }))
     }
 
-    /// How the page server stands now; `None` if it does not answer within `patience`, because it does
+    /// How the page server stands now; `None` if it does not answer within `timeout`, because it does
     /// not run, not yet or not any more, or waits for its disk.
     #[must_use]
-    pub fn status(&self, patience: Duration) -> Option<Arc<Status>> {
+    pub fn status(&self, timeout: Duration) -> Option<Arc<Status>> {
         let shared = &self.0;
-        let answers = shared.answers.lock();
-        let answers = answers.unwrap_or_else(PoisonError::into_inner);
-        let before = answers.count;
+        let replies = shared.replies.lock();
+        let replies = replies.unwrap_or_else(PoisonError::into_inner);
+        let before = replies.count;
         wake(&shared.wake);
-        let is_old = |answers: &mut Answers| answers.count == before;
+        let is_stale = |replies: &mut Replies| replies.count == before;
         let waited = shared
-            .answered
-            .wait_timeout_while(answers, patience, is_old);
-        let (answers, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        (answers.count > before).then(|| answers.newest.clone())?
+            .replied
+            .wait_timeout_while(replies, timeout, is_stale);
+        let (replies, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        (replies.count > before).then(|| replies.latest.clone())?
     }
 
     /// Tells all who ask.
-    pub(super) fn answer(&self, status: Status) {
-        let answers = self.0.answers.lock();
-        let mut answers = answers.unwrap_or_else(PoisonError::into_inner);
-        answers.count += 1;
-        answers.newest = Some(Arc::new(status));
-        self.0.answered.notify_all();
+    pub(super) fn publish(&self, status: Status) {
+        let replies = self.0.replies.lock();
+        let mut replies = replies.unwrap_or_else(PoisonError::into_inner);
+        replies.count += 1;
+        replies.latest = Some(Arc::new(status));
+        self.0.replied.notify_all();
     }
 }

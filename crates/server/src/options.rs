@@ -15,7 +15,7 @@ use super::ServerError;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestorePoint {
     /// The newest.
-    Newest,
+    Latest,
     /// This one.
     Checkpoint(CheckpointId),
 }
@@ -23,7 +23,7 @@ pub enum RestorePoint {
 impl RestorePoint {
     pub(super) fn id(self) -> Option<CheckpointId> {
         match self {
-            Self::Newest => None,
+            Self::Latest => None,
             Self::Checkpoint(id) => Some(id),
         }
     }
@@ -43,7 +43,7 @@ pub struct ServerOptions {
     /// Which of them it is, if that cannot be told from where it listens: what is said to that address is passed on to it.
     pub address: Option<Address>,
     /// The other page servers that this heap once had are gone for good: this one goes on without them.
-    pub is_alone: bool,
+    pub force_standalone: bool,
     /// What it shows to others, and wants to be shown. Without keys or a secret, nobody on another machine
     /// can reach it.
     pub credentials: Credentials,
@@ -64,10 +64,10 @@ pub struct ServerOptions {
     /// Size of the heap, in bytes; that on disk, or 1 TiB, if `None`.
     pub heap_bytes: Option<u64>,
     /// Bytes of before- and after-images kept to serve older snapshots.
-    pub history_bytes: usize,
+    pub version_store_bytes: usize,
     /// Commits wait at most this long for a station that took the token, because others were faster
     /// than its transaction again and again.
-    pub token_max: Duration,
+    pub token_lease_max: Duration,
     /// Bytes a slow station may be behind before its changes are merged.
     pub backlog_bytes: usize,
     /// Most stations at a time.
@@ -89,7 +89,7 @@ pub struct ServerOptions {
     /// When and how checkpoints are taken; if `None`, the log alone keeps the heap.
     pub checkpoint: Option<CheckpointOptions>,
     /// Checkpoints that are kept; two at least.
-    pub checkpoints_kept: usize,
+    pub keep_checkpoints: usize,
     /// How pages are stored in checkpoints.
     pub compression: Compression,
     /// Memory for pages, in bytes, beyond those that changed since the last checkpoint.
@@ -108,7 +108,7 @@ impl ServerOptions {
             listen: vec![listen],
             servers: Vec::new(),
             address: None,
-            is_alone: false,
+            force_standalone: false,
             credentials: Credentials::default(),
             durability: Durability::default(),
             coherence: Coherence::default(),
@@ -117,8 +117,8 @@ impl ServerOptions {
             snooped_interface: None,
             snooped_bytes: 256 << 20,
             heap_bytes: None,
-            history_bytes: 64 << 20,
-            token_max: Duration::from_secs(1),
+            version_store_bytes: 64 << 20,
+            token_lease_max: Duration::from_secs(1),
             backlog_bytes: 4 << 20,
             stations_max: 1024,
             failure_timeout: Duration::from_secs(2),
@@ -128,7 +128,7 @@ impl ServerOptions {
             segment_bytes: 64 << 20,
             restore: None,
             checkpoint: None,
-            checkpoints_kept: 4,
+            keep_checkpoints: 4,
             compression: Compression::None,
             cache_bytes: u64::MAX,
             preload: false,
@@ -136,17 +136,17 @@ impl ServerOptions {
     }
 
     /// Whether what is asked for can be had together.
-    pub(super) fn check(&self) -> Result<(), ServerError> {
-        let is_secret = self.credentials.keys.is_some() || self.credentials.secret.is_some();
-        if self.snooping != Snooping::Off && is_secret && !self.credentials.insecure_plain {
-            return Err(ServerError::SnoopingInPlain);
+    pub(super) fn validate(&self) -> Result<(), ServerError> {
+        let is_authenticated = self.credentials.keys.is_some() || self.credentials.secret.is_some();
+        if self.snooping != Snooping::Off && is_authenticated && !self.credentials.insecure_plain {
+            return Err(ServerError::InsecureSnooping);
         }
         let strategy = self.checkpoint.map(|checkpoint| checkpoint.strategy);
-        let can_go_back = self.servers.is_empty()
+        let can_roll_back = self.servers.is_empty()
             && self.durability == Durability::Memory
             && strategy.is_some_and(CheckpointStrategy::collects_pages);
         match self.coherence {
-            Coherence::Invalidate if !can_go_back => Err(ServerError::Coherence),
+            Coherence::Invalidate if !can_roll_back => Err(ServerError::InvalidateUnsupported),
             _ => Ok(()),
         }
     }
@@ -159,7 +159,7 @@ pub struct CheckpointOptions {
     /// How pages are collected.
     pub strategy: CheckpointStrategy,
     /// From one checkpoint to the next.
-    pub every: Duration,
+    pub interval: Duration,
     /// A checkpoint is also due when pages of so many bytes have changed.
     pub changed_bytes: u64,
 }
@@ -170,7 +170,7 @@ impl CheckpointOptions {
     pub fn new(strategy: CheckpointStrategy) -> Self {
         Self {
             strategy,
-            every: Duration::from_secs(1),
+            interval: Duration::from_secs(1),
             changed_bytes: 1 << 30,
         }
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use plurix_protocol::leader::{self, Leader, Settings};
 use plurix_store::{Disk, Recovered, Store, StoredPages, UnreadablePage};
-use plurix_wire::record::Record;
+use plurix_wire::wal_record::Record;
 use plurix_wire::{PageBytes, PageNumber};
 
 use crate::ServerError;
@@ -25,33 +25,33 @@ pub fn start_leader(
     let stored = store.stored_pages();
     let mut leader = Leader::new(settings);
     if let Some(checkpoint) = &base.checkpoint {
-        leader.start_from(checkpoint.cut, &base.state, stored.pages())?;
+        leader.start_from(checkpoint.stamp, &base.state, stored.pages())?;
     }
     Ok((leader, stored))
 }
 
-/// Replays the log, or its first `most` records alone, behind which it ends from now on; each record is shown to
-/// `see`.
+/// Replays the log, or its first `max_records` records alone, behind which it ends from now on; each record is shown to
+/// `observe`.
 pub fn replay(
     store: &mut Store<impl Disk>,
     stored: &StoredPages,
     leader: &mut Leader,
-    most: Option<u64>,
-    mut see: impl FnMut(&Record),
+    max_records: Option<u64>,
+    mut observe: impl FnMut(&Record),
 ) -> Result<Recovered, ServerError> {
     let mut unreadable = None;
-    let recovered = store.replay_until(most, |record| {
-        see(record);
-        leader.replay_from(record, |page| -> Result<_, Box<dyn Error + Send + Sync>> {
+    let recovered = store.replay_until(max_records, |record| {
+        observe(record);
+        leader.replay_with(record, |page| -> Result<_, Box<dyn Error + Send + Sync>> {
             read(stored, page).map_err(|error| {
-                let why = error.to_string();
+                let message = error.to_string();
                 unreadable = Some(error);
-                why.into()
+                message.into()
             })
         })
     });
     if let Some(unreadable) = unreadable {
-        return Err(condemn(store, unreadable).into());
+        return Err(mark_damaged(store, unreadable).into());
     }
     Ok(recovered?)
 }
@@ -63,7 +63,7 @@ pub fn load(
     stored: &StoredPages,
     page: PageNumber,
 ) -> Result<Arc<PageBytes>, UnreadablePage> {
-    read(stored, page).map_err(|unreadable| condemn(store, unreadable))
+    read(stored, page).map_err(|unreadable| mark_damaged(store, unreadable))
 }
 
 fn read(stored: &StoredPages, page: PageNumber) -> Result<Arc<PageBytes>, UnreadablePage> {
@@ -71,8 +71,8 @@ fn read(stored: &StoredPages, page: PageNumber) -> Result<Arc<PageBytes>, Unread
     Ok(bytes.expect("the leader asks for what a checkpoint holds"))
 }
 
-fn condemn(store: &mut Store<impl Disk>, unreadable: UnreadablePage) -> UnreadablePage {
+fn mark_damaged(store: &mut Store<impl Disk>, unreadable: UnreadablePage) -> UnreadablePage {
     // If that fails, too, the next process meets the same page.
-    let _ = store.condemn(unreadable.image);
+    let _ = store.mark_damaged(unreadable.file_id);
     unreadable
 }

@@ -7,16 +7,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use plurix_net::datagrams::{Capture, Ear, HeardPage, digest};
-use plurix_protocol::leader::OverheardPage;
+use plurix_net::datagrams::{PacketCapture, PageDatagram, PageReceiver, digest};
+use plurix_protocol::leader::SnoopedPage;
 use plurix_wire::{ClusterId, Snooping, UdpAddress};
 
 use super::{ServerError, ServerOptions};
 
 /// Pages that wait for the loop, which comes by at least as often as stations say that they live: 64 MiB.
-const WAITING_MAX: usize = 1 << 14;
+const QUEUED_PAGES_MAX: usize = 1 << 14;
 /// The thread looks this often whether it is to end.
-const PATIENCE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// See the module's text.
 #[derive(Debug)]
@@ -29,14 +29,14 @@ pub(super) struct Snooper {
 struct Shared {
     /// Others may use the same group.
     cluster: ClusterId,
-    heard: VecDeque<OverheardPage>,
-    is_over: bool,
+    pages: VecDeque<SnoopedPage>,
+    is_stopped: bool,
 }
 
 /// Where pages are heard.
 enum Source {
-    Group(Ear),
-    Wire(Capture),
+    Multicast(PageReceiver),
+    Capture(PacketCapture),
 }
 
 impl Snooper {
@@ -44,11 +44,11 @@ impl Snooper {
     ///
     /// # Errors
     /// [`ServerError::Snooping`] if the system does not allow it.
-    pub(super) fn begin(
+    pub(super) fn start(
         options: &ServerOptions,
         cluster: ClusterId,
     ) -> Result<Option<Self>, ServerError> {
-        let failed = |how: String| move |source| ServerError::Snooping { how, source };
+        let failed = |context: String| move |source| ServerError::Snooping { context, source };
         let source = match options.snooping {
             Snooping::Off => return Ok(None),
             Snooping::Multicast(group) => {
@@ -56,16 +56,17 @@ impl Snooper {
             }
             Snooping::Capture => {
                 let interface = options.snooped_interface.as_deref();
-                let place = interface.unwrap_or("all interfaces");
-                let how =
-                    format!("cannot hear what passes {place}, which takes root or CAP_NET_RAW");
-                Source::wire(interface).map_err(failed(how))?
+                let interface_name = interface.unwrap_or("all interfaces");
+                let context = format!(
+                    "cannot hear what passes {interface_name}, which takes root or CAP_NET_RAW"
+                );
+                Source::capture(interface).map_err(failed(context))?
             }
         };
         let shared = Arc::new(Mutex::new(Shared {
             cluster,
-            heard: VecDeque::new(),
-            is_over: false,
+            pages: VecDeque::new(),
+            is_stopped: false,
         }));
         let for_thread = Arc::clone(&shared);
         let thread = std::thread::Builder::new().name("plurix-snoop".to_owned());
@@ -79,20 +80,20 @@ impl Snooper {
     }
 
     /// The heap is this cluster's from now on.
-    pub(super) fn serve(&self, cluster: ClusterId) {
+    pub(super) fn set_cluster(&self, cluster: ClusterId) {
         lock(&self.shared).cluster = cluster;
     }
 
     /// What was heard since this was last asked.
-    pub(super) fn take(&self) -> Vec<OverheardPage> {
-        let heard = std::mem::take(&mut lock(&self.shared).heard);
-        heard.into()
+    pub(super) fn take(&self) -> Vec<SnoopedPage> {
+        let pages = std::mem::take(&mut lock(&self.shared).pages);
+        pages.into()
     }
 }
 
 impl Drop for Snooper {
     fn drop(&mut self) {
-        lock(&self.shared).is_over = true;
+        lock(&self.shared).is_stopped = true;
         if let Some(thread) = self.thread.take() {
             // A panic there has been printed; there is nothing to add.
             let _ = thread.join();
@@ -102,21 +103,21 @@ impl Drop for Snooper {
 
 impl Source {
     fn group(group: UdpAddress) -> io::Result<Self> {
-        let ear = Ear::of_group(group)?;
-        ear.set_patience(Some(PATIENCE))?;
-        Ok(Self::Group(ear))
+        let receiver = PageReceiver::join_group(group)?;
+        receiver.set_read_timeout(Some(POLL_INTERVAL))?;
+        Ok(Self::Multicast(receiver))
     }
 
-    fn wire(interface: Option<&str>) -> io::Result<Self> {
-        let capture = Capture::of(interface)?;
-        capture.set_patience(PATIENCE)?;
-        Ok(Self::Wire(capture))
+    fn capture(interface: Option<&str>) -> io::Result<Self> {
+        let capture = PacketCapture::open(interface)?;
+        capture.set_read_timeout(POLL_INTERVAL)?;
+        Ok(Self::Capture(capture))
     }
 
-    fn hear(&mut self) -> io::Result<Option<HeardPage>> {
+    fn receive(&mut self) -> io::Result<Option<PageDatagram>> {
         match self {
-            Self::Group(ear) => ear.hear(),
-            Self::Wire(capture) => capture.hear(),
+            Self::Multicast(receiver) => receiver.receive(),
+            Self::Capture(capture) => capture.receive(),
         }
     }
 }
@@ -128,33 +129,35 @@ fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
 /// The thread's work.
 fn listen(mut source: Source, shared: &Mutex<Shared>) {
     loop {
-        let heard = match source.hear() {
-            Ok(heard) => heard,
+        let datagram = match source.receive() {
+            Ok(datagram) => datagram,
             Err(error) if error.kind() == ErrorKind::WouldBlock => None,
             // An interface may go down, and come back.
             Err(_) => {
-                std::thread::sleep(PATIENCE);
+                std::thread::sleep(POLL_INTERVAL);
                 None
             }
         };
         let Shared {
-            cluster, is_over, ..
+            cluster,
+            is_stopped,
+            ..
         } = *lock(shared);
-        if is_over {
+        if is_stopped {
             return;
         }
-        if let Some(heard) = heard.filter(|heard| heard.to.cluster == cluster)
-            && let Ok(bytes) = heard.bytes[..].try_into()
+        if let Some(datagram) = datagram.filter(|datagram| datagram.to.cluster == cluster)
+            && let Ok(bytes) = datagram.bytes[..].try_into()
         {
-            let page = OverheardPage {
-                page: heard.page,
+            let page = SnoopedPage {
+                page: datagram.page,
                 digest: digest(&bytes),
                 bytes: Arc::new(bytes),
             };
-            let heard = &mut lock(shared).heard;
-            heard.push_back(page);
-            if heard.len() > WAITING_MAX {
-                heard.pop_front();
+            let queue = &mut lock(shared).pages;
+            queue.push_back(page);
+            if queue.len() > QUEUED_PAGES_MAX {
+                queue.pop_front();
             }
         }
     }

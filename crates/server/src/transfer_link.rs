@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use plurix_net::{Connection, NetError};
-use plurix_wire::message::replication::{HeapPart, ToServer};
+use plurix_wire::message::replication::{SnapshotChunk, ToServer};
 
 /// Number of heartbeats within one timeout.
 const HEARTBEATS: u32 = 10;
@@ -38,7 +38,7 @@ impl TransferLink {
             let heartbeats = move || {
                 while ended.recv_timeout(timeout / HEARTBEATS) == Err(RecvTimeoutError::Timeout) {
                     // The transfer notices a broken connection by itself.
-                    let _ = link.connection().send(&ToServer::Alive);
+                    let _ = link.connection().send(&ToServer::Heartbeat);
                 }
             };
             let thread = thread::Builder::new().name("plurix-heartbeat".to_owned());
@@ -67,7 +67,7 @@ impl TransferLink {
     }
 
     /// Receives the next part of the snapshot.
-    pub(super) fn receive(&self) -> io::Result<HeapPart> {
+    pub(super) fn receive(&self) -> io::Result<SnapshotChunk> {
         self.wait(|connection| {
             // What arrived before the peer closed the connection still counts.
             let received = if connection.has_frame() {
@@ -76,8 +76,8 @@ impl TransferLink {
                 connection.receive()
             };
             while let Some(message) = connection.next()? {
-                if let ToServer::Heap(part) = message {
-                    return Ok(Some(part));
+                if let ToServer::Snapshot(chunk) = message {
+                    return Ok(Some(chunk));
                 }
             }
             received.and_then(|_| connection.flush()).map(|_| None)
@@ -99,17 +99,17 @@ impl TransferLink {
     ) -> io::Result<T> {
         let mut connection = self.connection();
         let started = Instant::now();
-        let (mut heard, mut heartbeat) = (started, started);
+        let (mut last_received, mut heartbeat) = (started, started);
         loop {
             let before = connection.traffic().received;
             if let Some(result) = poll(&mut connection).map_err(io::Error::other)? {
                 return Ok(result);
             }
             if connection.traffic().received != before {
-                heard = Instant::now();
+                last_received = Instant::now();
             }
             for (since, limit, what) in [
-                (heard, self.timeout, "sent nothing"),
+                (last_received, self.timeout, "sent nothing"),
                 (started, STALL_MAX, "made no progress"),
             ] {
                 if since.elapsed() > limit {
@@ -121,7 +121,7 @@ impl TransferLink {
             let period = self.timeout / HEARTBEATS;
             if heartbeat.elapsed() >= period && !connection.is_sending() {
                 heartbeat = Instant::now();
-                let _ = connection.send(&ToServer::Alive);
+                let _ = connection.send(&ToServer::Heartbeat);
             }
             connection.wait(period).map_err(io::Error::other)?;
         }
@@ -136,7 +136,7 @@ fn discard_heartbeats(connection: &mut Connection) -> Result<(), NetError> {
 
 #[cfg(test)]
 mod tests {
-    use plurix_net::handshake::{Caller, Client, Progress, ServerHandshake, connect_to};
+    use plurix_net::handshake::{Client, ClientKind, Progress, ServerHandshake, connect_to};
     use plurix_net::{Credentials, Listener};
     use plurix_wire::ClusterId;
     use plurix_wire::frame::HANDSHAKE_BYTES_MAX;
@@ -145,7 +145,7 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(1);
     /// More than the socket buffers hold.
-    const PARTS: usize = 16;
+    const CHUNKS: usize = 16;
 
     fn pair() -> (Connection, Connection) {
         let listener = Listener::bind(&"127.0.0.1:0".parse().unwrap()).unwrap();
@@ -154,11 +154,11 @@ mod tests {
             let client = Client {
                 credentials: &Credentials::default(),
                 cluster: None,
-                shares_memory: false,
+                shm_transport: false,
                 timeout: Duration::from_secs(60),
-                reads_only: false,
+                read_only: false,
             };
-            connect_to(&address, &client, Caller::Server).unwrap()
+            connect_to(&address, &client, ClientKind::Server).unwrap()
         });
         let mut server = loop {
             match listener.accept(HANDSHAKE_BYTES_MAX).unwrap() {
@@ -176,33 +176,33 @@ mod tests {
         (server, client.join().unwrap().connection)
     }
 
-    fn send_parts(link: &TransferLink) -> io::Result<()> {
-        let part = ToServer::Heap(HeapPart::Bytes(vec![7; 1 << 20].into()));
-        (0..PARTS).try_for_each(|_| link.send(&part))
+    fn send_chunks(link: &TransferLink) -> io::Result<()> {
+        let chunk = ToServer::Snapshot(SnapshotChunk::Bytes(vec![7; 1 << 20].into()));
+        (0..CHUNKS).try_for_each(|_| link.send(&chunk))
     }
 
     #[test]
-    fn a_slow_disk_on_either_side_does_not_end_a_transfer() {
+    fn slow_disk_on_either_side_does_not_abort_transfer() {
         let (sender, receiver) = pair();
         let sender = thread::spawn(move || {
             TransferLink::run(sender, TIMEOUT, |link| {
                 thread::sleep(TIMEOUT * 3 / 2);
-                send_parts(link).and_then(|()| link.wait_for_close())
+                send_chunks(link).and_then(|()| link.wait_for_close())
             })
         });
         let received = TransferLink::run(receiver, TIMEOUT, |link| {
             link.receive()?;
             thread::sleep(TIMEOUT * 3 / 2);
-            (1..PARTS).try_for_each(|_| link.receive().map(drop))
+            (1..CHUNKS).try_for_each(|_| link.receive().map(drop))
         });
         received.unwrap();
         sender.join().unwrap().unwrap();
     }
 
     #[test]
-    fn a_silent_peer_ends_every_wait() {
+    fn every_wait_times_out_on_silent_peer() {
         let waits: [fn(&TransferLink) -> io::Result<()>; 3] = [
-            send_parts,
+            send_chunks,
             |link| link.receive().map(drop),
             TransferLink::wait_for_close,
         ];

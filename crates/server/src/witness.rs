@@ -10,23 +10,23 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use plurix_net::Address;
-use plurix_net::handshake::Standing;
+use plurix_net::handshake::ServerRole;
 use plurix_protocol::Span;
 use plurix_protocol::Time;
-use plurix_protocol::replication::{self, Ballot, Command, Event, Replica, Start};
-use plurix_store::{Confirmed, WitnessStore, boot_id};
-use plurix_wire::message::replication::{HeapPart, Place, ToServer};
-use plurix_wire::record::Body;
-use plurix_wire::servers::Servers;
+use plurix_protocol::replication::{self, Command, Event, HardState, InitialState, Replica};
+use plurix_store::{WitnessState, WitnessStore, boot_id};
+use plurix_wire::message::replication::{LogId, SnapshotChunk, ToServer};
+use plurix_wire::server_membership::Servers;
+use plurix_wire::wal_record::Body;
 use plurix_wire::{ClusterId, Durability, ServerId};
 
-use super::among::{draw_id, own_address, serve};
-use super::others::{Others, reach};
-use super::peers::{Heard, Peers, What};
-use super::{IntoSpan as _, ServerError, ServerOptions, Stop, Wakes, system};
+use super::peers::{PeerEvent, PeerEventKind, Peers};
+use super::replica_links::{ReplicaLinks, connect};
+use super::replica_startup::{own_address, random_server_id, serve_handshakes};
+use super::{IntoSpan as _, ServerError, ServerOptions, StopHandle, Wakers, system_error};
 
 /// The pause before the others are asked again.
-const ASK_AGAIN: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// A witness that has not found its cluster after this long reports that it is waiting.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
 /// Records that it has in memory, for when the log is cut, in bytes.
@@ -36,19 +36,19 @@ const LOG_BYTES_MAX: u64 = 1 << 20;
 pub struct Witness {
     store: WitnessStore,
     peers: Peers,
-    others: Others,
-    own: String,
-    confirmed: Confirmed,
+    links: ReplicaLinks,
+    own_address: String,
+    confirmed: WitnessState,
     replica: Replica,
     election_timeout: Span,
     /// The leader's log does not reach back to what is confirmed: it is asked where to go on.
-    lacks_place: bool,
+    needs_position: bool,
     /// Who leads, as those who connect are told, and whether they are told the newest list of servers.
-    told: (Option<ServerId>, bool),
+    advertised: (Option<ServerId>, bool),
     /// What is confirmed is on disk before.
-    syncs: bool,
-    asked: Instant,
-    stop: Arc<Stop>,
+    sync: bool,
+    last_position_request: Instant,
+    stop: Arc<StopHandle>,
     origin: Instant,
 }
 
@@ -60,60 +60,74 @@ impl Witness {
     /// [`ServerError`]; what was on disk is as it was.
     pub fn open(options: &ServerOptions) -> Result<Self, ServerError> {
         let election_timeout = options.election_timeout.into_span();
-        let wakes = Wakes::new().map_err(system("cannot make an eventfd"))?;
-        let boot = boot_id().map_err(system("cannot read the boot id"))?;
-        let made = std::fs::create_dir_all(&options.dir);
-        made.map_err(system("cannot make the directory"))?;
-        let own = own_address(options)?;
+        let wakers = Wakers::new().map_err(system_error("cannot make an eventfd"))?;
+        let boot = boot_id().map_err(system_error("cannot read the boot id"))?;
+        let created = std::fs::create_dir_all(&options.dir);
+        created.map_err(system_error("cannot make the directory"))?;
+        let own_address = own_address(options)?;
         let (store, found) = WitnessStore::open(&options.dir, boot)?;
-        let mut peers = Peers::listen(options, ClusterId::default(), &wakes)?;
-        peers.stand(Standing {
-            elsewhere: Some(None),
-            ..Standing::default()
+        let mut peers = Peers::listen(options, ClusterId::default(), &wakers)?;
+        peers.set_role(ServerRole {
+            redirect: Some(None),
+            ..ServerRole::default()
         });
-        let known = store.ballot()?;
+        let known = store.hard_state()?;
         // Without what it had confirmed, it must not be believed either.
-        let is_whole = found.as_ref().map_or(known.is_none(), |(_, whole)| *whole);
-        let mut ballot = match known {
-            Some(ballot) => ballot,
-            None => Ballot {
-                id: draw_id()?,
-                ..Ballot::default()
+        let is_intact = found
+            .as_ref()
+            .map_or(known.is_none(), |(_, intact)| *intact);
+        let mut hard_state = match known {
+            Some(hard_state) => hard_state,
+            None => HardState {
+                id: random_server_id()?,
+                ..HardState::default()
             },
         };
-        ballot.is_doubtful |= !is_whole;
+        hard_state.is_recovering |= !is_intact;
         store
-            .cast(&ballot)
-            .map_err(system("cannot write the ballot"))?;
+            .save_hard_state(&hard_state)
+            .map_err(system_error("cannot write the ballot"))?;
         let confirmed = match found {
             Some((confirmed, _)) => confirmed,
-            None => Confirmed {
-                cluster: find_cluster(options, &own, &mut peers)?,
-                place: Place::default(),
+            None => WitnessState {
+                cluster: find_cluster(options, &own_address, &mut peers)?,
+                position: LogId::default(),
                 number: Default::default(),
                 generation: Default::default(),
                 servers: Servers::default(),
             },
         };
-        peers.serve(confirmed.cluster);
+        peers.set_cluster(confirmed.cluster);
         let (cluster, credentials) = (confirmed.cluster, options.credentials.clone());
-        let wake = Arc::clone(&wakes.dialed);
-        let mut others = Others::new(own.clone(), (ballot.id, true), cluster, credentials, wake);
+        let wake = Arc::clone(&wakers.dialed);
+        let mut links = ReplicaLinks::new(
+            own_address.clone(),
+            (hard_state.id, true),
+            cluster,
+            credentials,
+            wake,
+        );
         let servers: Vec<_> = options.servers.iter().map(ToString::to_string).collect();
-        others.know(servers.iter().map(String::as_str));
+        links.add_targets(servers.iter().map(String::as_str));
         Ok(Self {
-            replica: replica(Time(0), &own, ballot, &confirmed, election_timeout),
+            replica: new_replica(
+                Time(0),
+                &own_address,
+                hard_state,
+                &confirmed,
+                election_timeout,
+            ),
             election_timeout,
-            lacks_place: false,
-            told: (None, false),
+            needs_position: false,
+            advertised: (None, false),
             store,
             peers,
-            others,
-            own,
+            links,
+            own_address,
             confirmed,
-            syncs: options.durability == Durability::Durable,
-            asked: Instant::now(),
-            stop: Arc::new(Stop { wake: wakes.stop }),
+            sync: options.durability == Durability::Durable,
+            last_position_request: Instant::now(),
+            stop: Arc::new(StopHandle { wake: wakers.stop }),
             origin: Instant::now(),
         })
     }
@@ -126,7 +140,7 @@ impl Witness {
 
     /// Ends it from another thread.
     #[must_use]
-    pub fn stop_handle(&self) -> Arc<Stop> {
+    pub fn stop_handle(&self) -> Arc<StopHandle> {
         Arc::clone(&self.stop)
     }
 
@@ -135,17 +149,17 @@ impl Witness {
     }
 
     /// Begins anew at what is confirmed.
-    fn begin(&mut self, ballot: Ballot) -> Result<(), ServerError> {
-        self.replica = replica(
+    fn restart_replica(&mut self, hard_state: HardState) -> Result<(), ServerError> {
+        self.replica = new_replica(
             self.now(),
-            &self.own,
-            ballot,
+            &self.own_address,
+            hard_state,
             &self.confirmed,
             self.election_timeout,
         );
-        self.told.1 = false;
-        for event in self.others.links() {
-            self.tell(event)?;
+        self.advertised.1 = false;
+        for event in self.links.connected_events() {
+            self.drive_replica(event)?;
         }
         Ok(())
     }
@@ -155,136 +169,143 @@ impl Witness {
     /// # Errors
     /// [`ServerError`] if it cannot remember any more what it confirms.
     pub fn run(mut self) -> Result<(), ServerError> {
-        let mut heard = Vec::new();
+        let mut events = Vec::new();
         loop {
-            let due = self.others.next_timeout();
+            let due = self.links.next_timeout();
             let due = due.saturating_duration_since(Instant::now());
             let timeout = self.replica.next_timeout().since(self.now());
             let timeout = Duration::from_nanos(timeout.0);
-            self.peers.wait(due.min(timeout), &mut heard)?;
+            self.peers.wait(due.min(timeout), &mut events)?;
             if self.peers.stopped {
-                return self.end();
+                return self.shut_down();
             }
-            for one in heard.drain(..) {
-                if self.hear(one)? {
-                    return self.end();
+            for peer_event in events.drain(..) {
+                if self.handle_event(peer_event)? {
+                    return self.shut_down();
                 }
             }
             if self.replica.next_timeout() <= self.now() {
-                self.tell(Event::Tick)?;
+                self.drive_replica(Event::Tick)?;
             }
             for connection in self.peers.expire() {
-                if let Some(event) = self.others.closed(connection, false) {
-                    self.tell(event)?;
+                if let Some(event) = self.links.on_closed(connection, false) {
+                    self.drive_replica(event)?;
                 }
             }
-            if std::mem::take(&mut self.peers.dialed)
-                || self.others.next_timeout() <= Instant::now()
+            if std::mem::take(&mut self.peers.dialed) || self.links.next_timeout() <= Instant::now()
             {
-                for event in self.others.tend(&mut self.peers) {
-                    self.tell(event)?;
+                for event in self.links.poll(&mut self.peers) {
+                    self.drive_replica(event)?;
                 }
             }
-            if self.lacks_place && self.asked.elapsed() >= ASK_AGAIN {
-                self.asked = Instant::now();
-                self.others.send_all(&mut self.peers, &ToServer::WantPlace);
+            if self.needs_position && self.last_position_request.elapsed() >= RETRY_INTERVAL {
+                self.last_position_request = Instant::now();
+                self.links
+                    .broadcast(&mut self.peers, &ToServer::RequestPosition);
             }
-            self.tell_standing();
+            self.update_advertised_role();
         }
     }
 
     /// Takes what one connection says; returns whether that is the end.
-    fn hear(&mut self, heard: Heard) -> Result<bool, ServerError> {
-        let Heard { connection, what } = heard;
-        match what {
-            What::Server(ToServer::ShutDown) => return Ok(true),
-            What::Server(ToServer::WantHeap) => {
-                let part = HeapPart::Elsewhere(self.leader());
-                let _ = self.peers.say(connection, &ToServer::Heap(part));
+    fn handle_event(&mut self, peer_event: PeerEvent) -> Result<bool, ServerError> {
+        let PeerEvent { connection, kind } = peer_event;
+        match kind {
+            PeerEventKind::Server(ToServer::ShutDown) => return Ok(true),
+            PeerEventKind::Server(ToServer::RequestSnapshot) => {
+                let chunk = SnapshotChunk::NotLeader(self.leader_address());
+                let _ = self
+                    .peers
+                    .send_message(connection, &ToServer::Snapshot(chunk));
             }
-            What::Server(ToServer::Place {
+            PeerEventKind::Server(ToServer::Position {
                 term,
-                place,
+                committed: position,
                 number,
                 generation,
                 servers,
             }) => {
                 // One that was deposed may not know what has been confirmed since.
-                if self.lacks_place
+                if self.needs_position
                     && term >= self.replica.term()
                     && let Some(servers) = Servers::decode(&servers)
                 {
-                    self.confirmed = Confirmed {
-                        place,
+                    self.confirmed = WitnessState {
+                        position,
                         number,
                         generation,
                         servers,
                         cluster: self.confirmed.cluster,
                     };
-                    self.confirm(true)?;
-                    self.lacks_place = false;
-                    let ballot = self.store.ballot()?.unwrap_or_default();
-                    self.begin(ballot)?;
+                    self.save_position(true)?;
+                    self.needs_position = false;
+                    let hard_state = self.store.hard_state()?.unwrap_or_default();
+                    self.restart_replica(hard_state)?;
                 }
             }
-            What::Server(message) => {
-                if let Some(event) = self.others.hear(&mut self.peers, connection, message) {
-                    self.tell(event)?;
+            PeerEventKind::Server(message) => {
+                if let Some(event) = self
+                    .links
+                    .handle_message(&mut self.peers, connection, message)
+                {
+                    self.drive_replica(event)?;
                 }
             }
-            What::Closed { died } => {
-                if let Some(event) = self.others.closed(connection, died) {
-                    self.tell(event)?;
+            PeerEventKind::Closed { process_exited } => {
+                if let Some(event) = self.links.on_closed(connection, process_exited) {
+                    self.drive_replica(event)?;
                 }
             }
-            What::Message(_) | What::Reader(_) => self.peers.close(connection),
-            What::Writable => {}
+            PeerEventKind::Message(_) | PeerEventKind::Reader(_) => self.peers.close(connection),
+            PeerEventKind::Writable => {}
         }
         Ok(false)
     }
 
     /// Where the leader is, as far as this server knows.
-    fn leader(&self) -> Option<String> {
+    fn leader_address(&self) -> Option<String> {
         let leader = self.replica.leader()?;
-        self.others.address(leader).map(str::to_owned)
+        self.links.address(leader).map(str::to_owned)
     }
 
     /// Tells the replica what has happened, and does what it wants.
-    fn tell(&mut self, event: Event) -> Result<(), ServerError> {
+    fn drive_replica(&mut self, event: Event) -> Result<(), ServerError> {
         let now = self.now();
         self.replica.handle(now, event);
         while let Some(command) = self.replica.poll() {
             match command {
-                Command::Save(ballot) => {
-                    let cast = self.peers.blocking(|| self.store.cast(&ballot));
-                    cast.map_err(system("cannot write the ballot"))?;
+                Command::SaveHardState(hard_state) => {
+                    let saved = self
+                        .peers
+                        .blocking(|| self.store.save_hard_state(&hard_state));
+                    saved.map_err(system_error("cannot write the ballot"))?;
                 }
                 Command::Append(records) => {
                     for record in &records {
                         let confirmed = &mut self.confirmed;
-                        confirmed.place.term = record.stamp.term;
-                        confirmed.place.records += 1;
+                        confirmed.position.term = record.stamp.term;
+                        confirmed.position.index += 1;
                         confirmed.number = record.stamp.number;
                         confirmed.generation = record.stamp.generation;
                         if let Body::Servers(servers) = &record.body {
                             confirmed.servers = servers.clone();
-                            self.told.1 = false;
+                            self.advertised.1 = false;
                         }
                     }
-                    self.confirm(self.syncs)?;
+                    self.save_position(self.sync)?;
                 }
                 Command::Send(server, message) => {
-                    self.others.send(&mut self.peers, server, &message);
+                    self.links.send(&mut self.peers, server, &message);
                 }
-                Command::Committed { records, .. } => self.replica.checkpointed(records, false),
-                Command::Restart => return self.cut(),
-                Command::Copy(_) => {
+                Command::Committed { records, .. } => self.replica.on_checkpoint(records, false),
+                Command::Restart => return self.truncate(),
+                Command::RequestSnapshot(_) => {
                     // Meanwhile it votes as before.
-                    self.lacks_place = true;
-                    let ballot = self.store.ballot()?.unwrap_or_default();
-                    return self.begin(ballot);
+                    self.needs_position = true;
+                    let hard_state = self.store.hard_state()?.unwrap_or_default();
+                    return self.restart_replica(hard_state);
                 }
-                Command::Lead { .. } | Command::LogServers(_) => {
+                Command::BecomeLeader { .. } | Command::LogServers(_) => {
                     unreachable!("a witness never leads")
                 }
             }
@@ -293,64 +314,64 @@ impl Witness {
     }
 
     /// What was confirmed last is not what the others have: it was never on a majority, or is lost.
-    fn cut(&mut self) -> Result<(), ServerError> {
-        let mut ballot = self.store.ballot()?.unwrap_or_default();
-        let cut = ballot.cut.take();
-        let known = cut.and_then(|records| self.replica.place(records));
+    fn truncate(&mut self) -> Result<(), ServerError> {
+        let mut hard_state = self.store.hard_state()?.unwrap_or_default();
+        let truncate_to = hard_state.truncate_to.take();
+        let known = truncate_to.and_then(|records| self.replica.position_at(records));
         // Who does not know how far the log was must not be believed.
-        ballot.is_doubtful |= known.is_none();
-        (self.confirmed.place, self.confirmed.number) = known.unwrap_or_default();
-        self.confirmed.servers = self.replica.agreed_servers().clone();
-        let cast = self.store.cast(&ballot);
-        cast.map_err(system("cannot write the ballot"))?;
-        self.confirm(true)?;
-        self.begin(ballot)
+        hard_state.is_recovering |= known.is_none();
+        (self.confirmed.position, self.confirmed.number) = known.unwrap_or_default();
+        self.confirmed.servers = self.replica.committed_servers().clone();
+        let saved = self.store.save_hard_state(&hard_state);
+        saved.map_err(system_error("cannot write the ballot"))?;
+        self.save_position(true)?;
+        self.restart_replica(hard_state)
     }
 
-    fn confirm(&mut self, syncs: bool) -> Result<(), ServerError> {
-        let confirmed = self
+    fn save_position(&mut self, sync: bool) -> Result<(), ServerError> {
+        let saved = self
             .peers
-            .blocking(|| self.store.confirm(&self.confirmed, syncs));
-        confirmed.map_err(system("cannot remember what is confirmed"))
+            .blocking(|| self.store.save_state(&self.confirmed, sync));
+        saved.map_err(system_error("cannot remember what is confirmed"))
     }
 
-    fn tell_standing(&mut self) {
-        let told = (self.replica.leader(), true);
-        if std::mem::replace(&mut self.told, told) == told {
+    fn update_advertised_role(&mut self) {
+        let advertised = (self.replica.leader(), true);
+        if std::mem::replace(&mut self.advertised, advertised) == advertised {
             return;
         }
         let servers = self.confirmed.servers.all.iter();
-        self.peers.stand(Standing {
+        self.peers.set_role(ServerRole {
             servers: servers.map(|server| server.address.clone()).collect(),
-            elsewhere: Some(self.leader()),
-            has_no_heap: true,
+            redirect: Some(self.leader_address()),
+            is_witness: true,
         });
     }
 
-    fn end(mut self) -> Result<(), ServerError> {
-        self.confirm(true)?;
-        self.peers.end();
+    fn shut_down(mut self) -> Result<(), ServerError> {
+        self.save_position(true)?;
+        self.peers.shut_down();
         Ok(())
     }
 }
 
 /// One that goes on at what is confirmed.
-fn replica(
+fn new_replica(
     now: Time,
-    own: &str,
-    ballot: Ballot,
-    confirmed: &Confirmed,
+    own_address: &str,
+    hard_state: HardState,
+    confirmed: &WitnessState,
     election_timeout: Span,
 ) -> Replica {
-    let start = Start {
-        ballot,
-        address: own.to_owned(),
+    let start = InitialState {
+        hard_state,
+        address: own_address.to_owned(),
         invited: Vec::new(),
         generation: confirmed.generation,
-        base: confirmed.place,
+        base: confirmed.position,
         number: confirmed.number,
         servers: confirmed.servers.clone(),
-        checkpoint: confirmed.place.records,
+        checkpoint: confirmed.position.index,
         records: Vec::new(),
         is_witness: true,
     };
@@ -364,7 +385,7 @@ fn replica(
 /// Asks the others until one of them has a heap; returns the cluster.
 fn find_cluster(
     options: &ServerOptions,
-    own: &str,
+    own_address: &str,
     peers: &mut Peers,
 ) -> Result<ClusterId, ServerError> {
     let mut report_at = Some(Instant::now() + REPORT_AFTER);
@@ -374,20 +395,22 @@ fn find_cluster(
             tracing::warn!(target: "plurix::progress", %servers, "waiting for a page server that has a heap");
         }
         for server in options.servers.iter().map(ToString::to_string) {
-            if server == own {
+            if server == own_address {
                 continue;
             }
-            match reach(&server, &options.credentials, None) {
+            match connect(&server, &options.credentials, None) {
                 Ok(connected) if connected.cluster != ClusterId::default() => {
                     return Ok(connected.cluster);
                 }
-                Err(error) if !error.is_passing() => return Err(ServerError::Server(error)),
+                Err(error) if !error.is_transient() => {
+                    return Err(ServerError::IncompatiblePeer(error));
+                }
                 _ => {}
             }
         }
-        let pause = Instant::now() + ASK_AGAIN;
+        let pause = Instant::now() + RETRY_INTERVAL;
         while Instant::now() < pause {
-            serve(peers, ASK_AGAIN)?;
+            serve_handshakes(peers, RETRY_INTERVAL)?;
         }
     }
 }

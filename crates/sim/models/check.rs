@@ -9,31 +9,35 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use plurix_wire::CommitNumber;
-use plurix_wire::message::{Batch, Item};
+use plurix_wire::message::{Batch, StreamItem};
 use stateright::report::{ReportData, ReportDiscovery, Reporter};
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
 use crate::cluster::Setup;
-use crate::process::Program;
+use crate::station_process::Program;
 
 /// What has happened on any path that a model must reach to be worth anything. No part of a state: it
 /// would tell apart what behaves alike.
 #[derive(Debug, Default)]
-pub(crate) struct Reached(Mutex<BTreeSet<Reach>>);
+pub(crate) struct Coverage(Mutex<BTreeSet<Scenario>>);
 
-impl Reached {
-    pub(crate) fn add(&self, what: Reach) {
-        self.0.lock().expect("nobody panics").insert(what);
+impl Coverage {
+    pub(crate) fn add(&self, scenario: Scenario) {
+        self.0.lock().expect("nobody panics").insert(scenario);
     }
 
-    pub(crate) fn batch(&self, batch: &Batch, newest: CommitNumber) {
-        if !batch.last {
-            self.add(Reach::Parts);
+    pub(crate) fn record_batch(&self, record_batch: &Batch, newest: CommitNumber) {
+        if !record_batch.last {
+            self.add(Scenario::MultiBatchGroup);
         }
-        if batch.items.iter().any(|it| matches!(it, Item::Lines(_))) {
-            self.add(Reach::Lines);
-            if batch.last && batch.through < newest {
-                self.add(Reach::Frozen);
+        if record_batch
+            .items
+            .iter()
+            .any(|it| matches!(it, StreamItem::CacheLines(_)))
+        {
+            self.add(Scenario::CacheLineRefresh);
+            if record_batch.last && record_batch.through < newest {
+                self.add(Scenario::RefreshAtOldCommit);
             }
         }
     }
@@ -41,47 +45,50 @@ impl Reached {
 
 /// What a model is there to show.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Reach {
+pub(crate) enum Scenario {
     /// A commit is refused.
-    Refused,
+    CommitRejected,
     /// An outcome stays unknown.
-    Unknown,
+    OutcomeUnknown,
     /// A snapshot is too old for the history.
-    TooOld,
+    SnapshotTooOld,
     /// Lines are refreshed, after a backlog collapsed or a session was resumed.
-    Lines,
+    CacheLineRefresh,
     /// A group takes several batches.
-    Parts,
+    MultiBatchGroup,
     /// A group of lines ends at a commit that is not the newest any more.
-    Frozen,
+    RefreshAtOldCommit,
 }
 
 /// Visits every state; fails if one breaks a rule, or if something expected is never reached.
-pub(crate) fn check<P: Program>(name: &str, setup: Setup<P>, expected: &[Reach]) {
-    hold(name, &setup);
-    let reached = setup.reached.0.lock().expect("nobody panics");
-    for what in expected {
-        assert!(reached.contains(what), "{name}: never reached: {what:?}");
+pub(crate) fn check<P: Program>(name: &str, setup: Setup<P>, expected: &[Scenario]) {
+    verify(name, &setup);
+    let reached = setup.coverage.0.lock().expect("nobody panics");
+    for scenario in expected {
+        assert!(
+            reached.contains(scenario),
+            "{name}: never reached: {scenario:?}"
+        );
     }
 }
 
 /// Visits every state; fails if one breaks a rule.
-pub(crate) fn hold(name: &str, model: &impl Checked) {
-    if let Some((rule, way)) = visit(name, model) {
-        panic!("{name}: broken: {rule}\n{way}");
+pub(crate) fn verify(name: &str, model: &impl Checkable) {
+    if let Some((invariant, trace)) = explore(name, model) {
+        panic!("{name}: broken: {invariant}\n{trace}");
     }
 }
 
 /// Visits states until a rule is found broken, which must be this one.
-pub(crate) fn refute(name: &str, model: &impl Checked, rule: &'static str) {
-    let found = visit(name, model);
-    let (broken, way) = found.unwrap_or_else(|| panic!("{name}: no state breaks: {rule}"));
-    assert_eq!(broken, rule, "{name}\n{way}");
-    println!("{name}: broken as it must be: {rule}\n{way}");
+pub(crate) fn expect_violation(name: &str, model: &impl Checkable, invariant: &'static str) {
+    let found = explore(name, model);
+    let (violated, trace) = found.unwrap_or_else(|| panic!("{name}: no state breaks: {invariant}"));
+    assert_eq!(violated, invariant, "{name}\n{trace}");
+    println!("{name}: broken as it must be: {invariant}\n{trace}");
 }
 
 /// What can be visited.
-pub(crate) trait Checked:
+pub(crate) trait Checkable:
     Model<State: Clone + Debug + Hash + PartialEq + Send + Sync, Action: Debug + Clone + PartialEq>
     + Clone
     + Send
@@ -89,19 +96,19 @@ pub(crate) trait Checked:
     + 'static
 {
     /// The rule that the step to this state has broken.
-    fn broken(state: &Self::State) -> Option<&'static str>;
+    fn violation(state: &Self::State) -> Option<&'static str>;
 }
 
 /// Holds in every state that no step has broken a rule to reach.
-pub(crate) fn rules<M: Checked>() -> Vec<Property<M>> {
+pub(crate) fn properties<M: Checkable>() -> Vec<Property<M>> {
     vec![Property::always("every rule holds", |_, state| {
-        M::broken(state).is_none()
+        M::violation(state).is_none()
     })]
 }
 
 /// Visits states until a rule is broken or all were visited; returns the broken rule and a way to
 /// where it is.
-fn visit<M: Checked>(name: &str, model: &M) -> Option<(&'static str, String)> {
+fn explore<M: Checkable>(name: &str, model: &M) -> Option<(&'static str, String)> {
     let checker = model
         .clone()
         .checker()
@@ -109,29 +116,29 @@ fn visit<M: Checked>(name: &str, model: &M) -> Option<(&'static str, String)> {
         .spawn_dfs()
         .join_and_report(&mut Summary(name));
     let (_, path) = checker.discoveries().into_iter().next()?;
-    let rule = M::broken(path.last_state())?;
-    Some((rule, listed(&path.into_actions())))
+    let invariant = M::violation(path.last_state())?;
+    Some((invariant, format_trace(&path.into_actions())))
 }
 
-fn listed(steps: &[impl Debug]) -> String {
+fn format_trace(steps: &[impl Debug]) -> String {
     let lines = steps.iter().enumerate();
     lines
         .map(|(at, step)| format!("  {at:2} {step:?}\n"))
         .collect()
 }
 
-pub(crate) const PANICS: &str = "nothing panics";
+pub(crate) const NO_PANIC: &str = "nothing panics";
 
-/// Takes a step in a copy of the state; `panicked` says what state a panic leads to.
-pub(crate) fn next<S: Clone>(
+/// Takes a step in a copy of the state; `on_panic` says what state a panic leads to.
+pub(crate) fn next_state<S: Clone>(
     state: &S,
-    take: impl FnOnce(&mut S),
-    panicked: impl FnOnce(&mut S),
+    apply: impl FnOnce(&mut S),
+    on_panic: impl FnOnce(&mut S),
 ) -> S {
     let mut next = state.clone();
-    if catch_unwind(AssertUnwindSafe(|| take(&mut next))).is_err() {
+    if catch_unwind(AssertUnwindSafe(|| apply(&mut next))).is_err() {
         next = state.clone();
-        panicked(&mut next);
+        on_panic(&mut next);
     }
     next
 }

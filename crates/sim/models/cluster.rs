@@ -22,50 +22,50 @@ use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_wire::{CommitNumber, Durability, PAGE_BYTES};
 use stateright::{Model, Property};
 
-use crate::check::{self, Reached};
-use crate::log::Log;
-use crate::page_server::Watch;
-use crate::process::{At, Process, Program};
-use crate::rules::{self, demand};
-use crate::shared::Shared;
-use crate::wire::{End, Wire};
+use crate::check::{self, Coverage};
+use crate::connection::{Connection, EndState};
+use crate::copy_on_write::Shared;
+use crate::invariants::{self, demand};
+use crate::page_server::Observed;
+use crate::station_process::{Process, Program, ProgramState};
+use crate::wal::Wal;
 
 /// How often each fault may still happen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct Bounds {
+pub(crate) struct FaultBudget {
     pub(crate) leader_crashes: u8,
     pub(crate) station_crashes: u8,
     /// One end notices that a connection is lost, without anybody's death.
-    pub(crate) losses: u8,
+    pub(crate) disconnects: u8,
     /// The leader gives up a member on a connection that seems to work.
-    pub(crate) silences: u8,
+    pub(crate) session_timeouts: u8,
     /// The leader is stalled, and everybody is told that it lives.
     pub(crate) stalls: u8,
 }
 
 /// No fault at all, or one of a kind.
-impl Bounds {
+impl FaultBudget {
     pub(crate) const NONE: Self = Self {
         leader_crashes: 0,
         station_crashes: 0,
-        losses: 0,
-        silences: 0,
+        disconnects: 0,
+        session_timeouts: 0,
         stalls: 0,
     };
     pub(crate) const RESTART: Self = Self {
         leader_crashes: 1,
         ..Self::NONE
     };
-    pub(crate) const DEATH: Self = Self {
+    pub(crate) const STATION_CRASH: Self = Self {
         station_crashes: 1,
         ..Self::NONE
     };
-    pub(crate) const LOSS: Self = Self {
-        losses: 1,
+    pub(crate) const DISCONNECT: Self = Self {
+        disconnects: 1,
         ..Self::NONE
     };
-    pub(crate) const SILENCE: Self = Self {
-        silences: 1,
+    pub(crate) const SESSION_TIMEOUT: Self = Self {
+        session_timeouts: 1,
         ..Self::NONE
     };
     pub(crate) const STALL: Self = Self {
@@ -76,13 +76,13 @@ impl Bounds {
 
 /// A defect put in on purpose, for the checker to find.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wrong {
+pub(crate) enum Bug {
     /// The driver reports commits as logged when they are appended.
-    AnswersEarly,
+    AckBeforeSync,
     /// The log does not tell a new leader whose commits it holds.
-    ForgetsOutcomes,
+    ForgetOutcomes,
     /// A page is served newer than it says.
-    ServesNewer,
+    ServeNewerPage,
 }
 
 /// A model: programs, settings and bounds.
@@ -91,22 +91,22 @@ pub(crate) struct Setup<P> {
     pub(crate) leader: leader::Settings,
     pub(crate) station: station::Settings,
     /// The end of a connection proves the end of the process, as on one host.
-    pub(crate) local: bool,
+    pub(crate) same_host: bool,
     /// A new process insists on the number of the one before it.
-    pub(crate) numbered: bool,
+    pub(crate) reuse_station_id: bool,
     /// All stations are members when the model begins; else they have only connected.
     pub(crate) joined: bool,
     /// A program begins, goes on and settles as soon as it can: nothing arrives in between but
     /// while it waits for a page or an answer.
-    pub(crate) hasty: bool,
+    pub(crate) eager: bool,
     /// A connection takes nothing more for a station that has not taken what is under way.
-    pub(crate) narrow: bool,
-    pub(crate) bounds: Bounds,
+    pub(crate) backpressure: bool,
+    pub(crate) faults: FaultBudget,
     pub(crate) programs: Vec<P>,
     /// Whether the log holds, at rest, what the programs should have done.
-    pub(crate) goal: fn(&Log, &[P]) -> bool,
-    pub(crate) wrong: Option<Wrong>,
-    pub(crate) reached: Arc<Reached>,
+    pub(crate) goal: fn(&Wal, &[P]) -> bool,
+    pub(crate) bug: Option<Bug>,
+    pub(crate) coverage: Arc<Coverage>,
 }
 
 impl<P> Setup<P> {
@@ -114,12 +114,12 @@ impl<P> Setup<P> {
         let mut leader = leader::Settings::new(8 * PAGE_BYTES as u64, durability);
         // So that a tick on time comes too late for one who was silent since the last, two for one
         // who was away, and the leader's heartbeat is due only after it was stalled.
-        leader.heartbeat = Span::from_millis(50);
-        leader.silence_max = Span::from_millis(10);
-        leader.resume_max = Span::from_millis(40);
+        leader.heartbeat_interval = Span::from_millis(50);
+        leader.failure_timeout = Span::from_millis(10);
+        leader.resume_timeout = Span::from_millis(40);
         leader.stream_delay = Span(1);
         leader.recent_pages = 8;
-        leader.history_bytes_max = 4096;
+        leader.version_store_bytes_max = 4096;
         let station = station::Settings {
             read_ahead: 1,
             ..station::Settings::default()
@@ -127,16 +127,16 @@ impl<P> Setup<P> {
         Self {
             leader,
             station,
-            local: false,
-            numbered: false,
+            same_host: false,
+            reuse_station_id: false,
             joined: false,
-            hasty: false,
-            narrow: false,
-            bounds: Bounds::NONE,
+            eager: false,
+            backpressure: false,
+            faults: FaultBudget::NONE,
             programs,
             goal: |_, _| true,
-            wrong: None,
-            reached: Arc::default(),
+            bug: None,
+            coverage: Arc::default(),
         }
     }
 }
@@ -145,35 +145,35 @@ impl<P> Setup<P> {
 #[derive(Debug, Clone)]
 pub(crate) struct Cluster<P: Program> {
     pub(crate) leader: Shared<Leader>,
-    pub(crate) log: Shared<Log>,
+    pub(crate) log: Shared<Wal>,
     pub(crate) stations: Vec<Shared<Process<P>>>,
     /// Ascending by connection.
-    pub(crate) wires: Vec<Shared<Wire>>,
-    pub(crate) watch: Shared<Watch>,
-    pub(crate) left: Bounds,
-    pub(crate) broken: Option<&'static str>,
+    pub(crate) connections: Vec<Shared<Connection>>,
+    pub(crate) observed: Shared<Observed>,
+    pub(crate) faults_left: FaultBudget,
+    pub(crate) violation: Option<&'static str>,
     pub(crate) clock: Time,
 }
 
 /// What may happen next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
-    LeaderTakes(ConnectionId),
-    StationTakes(ConnectionId),
-    LeaderLoses(ConnectionId),
-    StationLoses(ConnectionId),
-    LeaderLearns(ConnectionId),
-    StationLearns(ConnectionId),
+    LeaderReceives(ConnectionId),
+    StationReceives(ConnectionId),
+    LeaderDisconnects(ConnectionId),
+    StationDisconnects(ConnectionId),
+    LeaderSeesClose(ConnectionId),
+    StationSeesClose(ConnectionId),
     CrashLeader { kept: usize },
     CrashStation(usize),
-    Silence(ConnectionId),
-    ExpireLost,
+    SessionTimeout(ConnectionId),
+    ResumeTimeout,
     Stall,
     EndDelay,
     Sync(CommitNumber),
     Begin(usize),
     Run(usize),
-    Settle(usize),
+    FinishCommit(usize),
     Leave(usize),
     Retry(usize),
 }
@@ -183,27 +183,27 @@ impl<P: Program> Cluster<P> {
         let process = |program: &P| Process::new(setup.station.clone(), program.clone());
         let mut cluster = Self {
             leader: Shared::new(Leader::new(setup.leader.clone())),
-            log: Shared::new(Log::default()),
+            log: Shared::new(Wal::default()),
             stations: setup
                 .programs
                 .iter()
                 .map(process)
                 .map(Shared::new)
                 .collect(),
-            wires: Vec::new(),
-            watch: Shared::new(Watch::default()),
-            left: setup.bounds,
-            broken: None,
+            connections: Vec::new(),
+            observed: Shared::new(Observed::default()),
+            faults_left: setup.faults,
+            violation: None,
             clock: Time(1),
         };
         cluster.start_leader(setup);
         for index in 0..setup.programs.len() {
             cluster.connect(index);
-            let id = cluster.stations[index].get().wire;
+            let id = cluster.stations[index].get().connection;
             while setup.joined
                 && let Some(frame) = id.and_then(|id| cluster.next_frame(id))
             {
-                cluster.take(setup, frame);
+                cluster.apply(setup, frame);
             }
         }
         cluster.seal();
@@ -212,86 +212,106 @@ impl<P: Program> Cluster<P> {
 
     /// A frame that can arrive on this connection.
     fn next_frame(&self, id: ConnectionId) -> Option<Step> {
-        let wire = self.wires.iter().find(|wire| wire.get().id == id)?.get();
-        let to_leader = !wire.to_leader.is_empty();
-        let to_station = !wire.to_station.is_empty();
+        let conn = self
+            .connections
+            .iter()
+            .find(|conn| conn.get().id == id)?
+            .get();
+        let to_leader = !conn.to_leader.is_empty();
+        let to_station = !conn.to_station.is_empty();
         to_leader
-            .then_some(Step::LeaderTakes(id))
-            .or(to_station.then_some(Step::StationTakes(id)))
+            .then_some(Step::LeaderReceives(id))
+            .or(to_station.then_some(Step::StationReceives(id)))
     }
 
     fn seal(&mut self) {
         self.leader.seal();
         self.log.seal();
-        self.watch.seal();
+        self.observed.seal();
         self.stations.iter_mut().for_each(Shared::seal);
-        self.wires.iter_mut().for_each(Shared::seal);
+        self.connections.iter_mut().for_each(Shared::seal);
     }
 
-    pub(crate) fn add_wire(&mut self, wire: Wire) {
-        let at = self.wires.partition_point(|other| other.get().id < wire.id);
-        self.wires.insert(at, Shared::new(wire));
+    pub(crate) fn add_connection(&mut self, conn: Connection) {
+        let at = self
+            .connections
+            .partition_point(|other| other.get().id < conn.id);
+        self.connections.insert(at, Shared::new(conn));
     }
 
-    pub(crate) fn wire_mut(&mut self, id: ConnectionId) -> Option<&mut Wire> {
-        let wire = self.wires.iter_mut().find(|wire| wire.get().id == id)?;
-        Some(wire.get_mut())
+    pub(crate) fn connection_mut(&mut self, id: ConnectionId) -> Option<&mut Connection> {
+        let conn = self
+            .connections
+            .iter_mut()
+            .find(|conn| conn.get().id == id)?;
+        Some(conn.get_mut())
     }
 
     /// Forgets the connections that neither end knows of.
-    pub(crate) fn sweep(&mut self) {
-        self.wires.retain(|wire| !wire.get().is_gone());
+    pub(crate) fn remove_closed_connections(&mut self) {
+        self.connections.retain(|conn| !conn.get().is_closed());
     }
 
     /// Everything that can happen here.
-    pub(crate) fn steps(&self, setup: &Setup<P>) -> Vec<Step> {
+    pub(crate) fn enabled_steps(&self, setup: &Setup<P>) -> Vec<Step> {
         let mut steps = Vec::new();
-        if self.broken.is_some() {
+        if self.violation.is_some() {
             return steps;
         }
-        for wire in &self.wires {
-            self.steps_of_wire(setup, wire.get(), &mut steps);
+        for conn in &self.connections {
+            self.connection_steps(setup, conn.get(), &mut steps);
         }
         for (index, process) in self.stations.iter().enumerate() {
-            self.steps_of_process(index, process.get(), &mut steps);
+            self.process_steps(index, process.get(), &mut steps);
         }
-        self.steps_of_leader(setup, &mut steps);
+        self.leader_steps(setup, &mut steps);
         steps
     }
 
-    fn steps_of_wire(&self, setup: &Setup<P>, wire: &Wire, steps: &mut Vec<Step>) {
-        let id = wire.id;
+    fn connection_steps(&self, setup: &Setup<P>, conn: &Connection, steps: &mut Vec<Step>) {
+        let id = conn.id;
         let mut step = |possible: bool, step: Step| steps.extend(possible.then_some(step));
-        let leader_listens = wire.leader_end == End::Open && !wire.to_leader.is_empty();
-        step(leader_listens, Step::LeaderTakes(id));
-        let station_listens = wire.station_end == End::Open && !wire.to_station.is_empty();
-        step(station_listens, Step::StationTakes(id));
-        step(wire.leader_can_learn(setup.local), Step::LeaderLearns(id));
-        step(wire.station_can_learn(), Step::StationLearns(id));
-        let loses = self.left.losses > 0 && !setup.local && wire.is_open();
-        step(loses, Step::LeaderLoses(id));
-        step(loses, Step::StationLoses(id));
-        let silent = self.left.silences > 0 && wire.member.is_some();
-        step(silent && wire.leader_end == End::Open, Step::Silence(id));
+        let leader_has_input = conn.leader_end == EndState::Open && !conn.to_leader.is_empty();
+        step(leader_has_input, Step::LeaderReceives(id));
+        let station_has_input = conn.station_end == EndState::Open && !conn.to_station.is_empty();
+        step(station_has_input, Step::StationReceives(id));
+        step(
+            conn.leader_can_see_close(setup.same_host),
+            Step::LeaderSeesClose(id),
+        );
+        step(conn.station_can_see_close(), Step::StationSeesClose(id));
+        let can_disconnect = self.faults_left.disconnects > 0 && !setup.same_host && conn.is_open();
+        step(can_disconnect, Step::LeaderDisconnects(id));
+        step(can_disconnect, Step::StationDisconnects(id));
+        let can_time_out = self.faults_left.session_timeouts > 0 && conn.member.is_some();
+        step(
+            can_time_out && conn.leader_end == EndState::Open,
+            Step::SessionTimeout(id),
+        );
     }
 
-    fn steps_of_process(&self, index: usize, process: &Process<P>, steps: &mut Vec<Step>) {
+    fn process_steps(&self, index: usize, process: &Process<P>, steps: &mut Vec<Step>) {
         let mut step = |possible: bool, step: Step| steps.extend(possible.then_some(step));
         step(process.can_begin(), Step::Begin(index));
         step(process.can_run(), Step::Run(index));
-        step(process.is_answered(), Step::Settle(index));
+        step(process.is_answered(), Step::FinishCommit(index));
         step(process.can_leave(), Step::Leave(index));
-        let dies = self.left.station_crashes > 0 && process.at != At::Leaving;
-        step(dies, Step::CrashStation(index));
+        let can_crash =
+            self.faults_left.station_crashes > 0 && process.state != ProgramState::Leaving;
+        step(can_crash, Step::CrashStation(index));
         // Before the leader has noticed the end of the process before it, it would only be refused.
-        let awaited = self.wires.iter().any(|wire| wire.get().station == index);
-        let refused = matches!(process.station.state(), State::Ended(_)) && process.wire.is_none();
-        step(refused && !awaited, Step::Retry(index));
+        let has_old_connection = self
+            .connections
+            .iter()
+            .any(|conn| conn.get().station == index);
+        let rejected =
+            matches!(process.station.state(), State::Rejected(_)) && process.connection.is_none();
+        step(rejected && !has_old_connection, Step::Retry(index));
     }
 
-    fn steps_of_leader(&self, setup: &Setup<P>, steps: &mut Vec<Step>) {
+    fn leader_steps(&self, setup: &Setup<P>, steps: &mut Vec<Step>) {
         let log = self.log.get();
-        if self.left.leader_crashes > 0 {
+        if self.faults_left.leader_crashes > 0 {
             let all = log.records.len();
             let least = match setup.leader.durability {
                 Durability::Memory => all,
@@ -304,72 +324,72 @@ impl<P: Program> Cluster<P> {
             steps.extend(unsynced.map(|number| Step::Sync(CommitNumber(number))));
         }
         let mut step = |possible: bool, step: Step| steps.extend(possible.then_some(step));
-        step(self.left.stalls > 0, Step::Stall);
+        step(self.faults_left.stalls > 0, Step::Stall);
         step(self.is_delaying(setup), Step::EndDelay);
-        step(self.misses_somebody(), Step::ExpireLost);
+        step(self.has_disconnected_member(), Step::ResumeTimeout);
     }
 
-    fn take(&mut self, setup: &Setup<P>, step: Step) {
+    fn apply(&mut self, setup: &Setup<P>, step: Step) {
         match step {
-            Step::LeaderTakes(id) => self.leader_takes(setup, id),
-            Step::StationTakes(id) => self.station_takes(setup, id),
-            Step::LeaderLoses(id) => {
-                self.left.losses -= 1;
-                self.leader_loses(setup, id);
+            Step::LeaderReceives(id) => self.leader_receives(setup, id),
+            Step::StationReceives(id) => self.station_receives(setup, id),
+            Step::LeaderDisconnects(id) => {
+                self.faults_left.disconnects -= 1;
+                self.leader_disconnects(setup, id);
             }
-            Step::StationLoses(id) => {
-                self.left.losses -= 1;
-                self.station_loses(id, End::Lost);
+            Step::StationDisconnects(id) => {
+                self.faults_left.disconnects -= 1;
+                self.station_disconnects(id, EndState::Lost);
             }
-            Step::LeaderLearns(id) => self.leader_loses(setup, id),
-            Step::StationLearns(id) => self.station_loses(id, End::Closed),
+            Step::LeaderSeesClose(id) => self.leader_disconnects(setup, id),
+            Step::StationSeesClose(id) => self.station_disconnects(id, EndState::Closed),
             Step::CrashLeader { kept } => {
-                self.left.leader_crashes -= 1;
+                self.faults_left.leader_crashes -= 1;
                 self.crash_leader(setup, kept);
             }
             Step::CrashStation(index) => {
-                self.left.station_crashes -= 1;
+                self.faults_left.station_crashes -= 1;
                 self.crash(setup, index);
             }
-            Step::Silence(id) => {
-                self.left.silences -= 1;
-                self.silence(setup, id);
+            Step::SessionTimeout(id) => {
+                self.faults_left.session_timeouts -= 1;
+                self.expire_session(setup, id);
             }
-            Step::ExpireLost => self.expire_lost(setup),
+            Step::ResumeTimeout => self.expire_disconnected(setup),
             Step::Stall => {
-                self.left.stalls -= 1;
+                self.faults_left.stalls -= 1;
                 self.stall(setup);
             }
             Step::EndDelay => self.end_delay(setup),
             Step::Sync(number) => self.sync(setup, number),
             Step::Begin(index) => self.begin(index),
             Step::Run(index) => self.run(index, setup),
-            Step::Settle(index) => self.settle(index, setup),
+            Step::FinishCommit(index) => self.finish_commit(index, setup),
             Step::Leave(index) => self.leave(index),
             Step::Retry(index) => self.retry(index),
         }
-        if setup.hasty {
-            self.hurry(setup);
+        if setup.eager {
+            self.run_eagerly(setup);
         }
-        if self.broken.is_none() && self.steps(setup).is_empty() {
+        if self.violation.is_none() && self.enabled_steps(setup).is_empty() {
             let programs: Vec<P> = self
                 .stations
                 .iter()
                 .map(|s| s.get().program.clone())
                 .collect();
             let reached = (setup.goal)(self.log.get(), &programs);
-            demand!(self, reached, rules::GOAL);
-            demand!(self, self.is_done(), rules::REST);
+            demand!(self, reached, invariants::FINAL_STATE);
+            demand!(self, self.is_done(), invariants::TERMINATION);
         }
     }
 
     /// Lets every program go on that is in the middle of something and could.
-    fn hurry(&mut self, setup: &Setup<P>) {
+    fn run_eagerly(&mut self, setup: &Setup<P>) {
         for index in 0..self.stations.len() {
-            while self.broken.is_none() && self.stations[index].get().is_answered() {
-                self.settle(index, setup);
+            while self.violation.is_none() && self.stations[index].get().is_answered() {
+                self.finish_commit(index, setup);
             }
-            while self.broken.is_none() && self.stations[index].get().can_run() {
+            while self.violation.is_none() && self.stations[index].get().can_run() {
                 self.run(index, setup);
             }
         }
@@ -377,7 +397,8 @@ impl<P: Program> Cluster<P> {
 
     /// Everybody that has not left is a member, and has nothing left to do.
     pub(crate) fn is_done(&self) -> bool {
-        self.stations.iter().all(|process| process.get().is_done()) && !self.misses_somebody()
+        self.stations.iter().all(|process| process.get().is_done())
+            && !self.has_disconnected_member()
     }
 }
 
@@ -390,18 +411,18 @@ impl<P: Program> Model for Setup<P> {
     }
 
     fn actions(&self, state: &Cluster<P>, steps: &mut Vec<Step>) {
-        steps.extend(state.steps(self));
+        steps.extend(state.enabled_steps(self));
     }
 
     fn next_state(&self, state: &Cluster<P>, step: Step) -> Option<Cluster<P>> {
-        let panicked = |next: &mut Cluster<P>| next.broken = Some(check::PANICS);
-        let mut next = check::next(state, |next| next.take(self, step), panicked);
+        let on_panic = |next: &mut Cluster<P>| next.violation = Some(check::NO_PANIC);
+        let mut next = check::next_state(state, |next| next.apply(self, step), on_panic);
         next.seal();
         Some(next)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        check::rules()
+        check::properties()
     }
 }
 
@@ -411,18 +432,25 @@ impl<P: Program> Hash for Cluster<P> {
             leader,
             log,
             stations,
-            wires,
-            watch,
-            left,
-            broken,
+            connections,
+            observed,
+            faults_left,
+            violation,
             clock: _,
         } = self;
-        (leader.fingerprint(), log.fingerprint(), watch.fingerprint()).hash(state);
+        (
+            leader.fingerprint(),
+            log.fingerprint(),
+            observed.fingerprint(),
+        )
+            .hash(state);
         stations
             .iter()
             .for_each(|part| part.fingerprint().hash(state));
-        wires.iter().for_each(|part| part.fingerprint().hash(state));
-        (left, broken).hash(state);
+        connections
+            .iter()
+            .for_each(|part| part.fingerprint().hash(state));
+        (faults_left, violation).hash(state);
     }
 }
 
@@ -432,8 +460,8 @@ impl<P: Program> PartialEq for Cluster<P> {
     }
 }
 
-impl<P: Program> check::Checked for Setup<P> {
-    fn broken(state: &Cluster<P>) -> Option<&'static str> {
-        state.broken
+impl<P: Program> check::Checkable for Setup<P> {
+    fn violation(state: &Cluster<P>) -> Option<&'static str> {
+        state.violation
     }
 }

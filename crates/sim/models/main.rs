@@ -10,24 +10,24 @@
 //!   membership  snapshot  claims      the models: programs, bounds, what must be seen to happen
 //! ```
 //!
-//! [`team`] and [`sequential`] stand for themselves: members of a team, a page or two, and what they say to each other.
+//! [`weak`] and [`sequential`] stand for themselves: members of a team, a page or two, and what they say to each other.
 //!
 //! `cargo xtask model` checks all bounds; `cargo test` the smaller ones.
 
 mod check;
-mod claims;
 mod cluster;
-mod log;
+mod connection;
+mod copy_on_write;
+mod invariants;
 mod membership;
 mod memory;
 mod page_server;
-mod peer_wires;
-mod process;
-mod rules;
+mod peer_channels;
 mod sequential;
-mod shared;
-#[path = "../../protocol/tests/harness/sketch.rs"]
+#[path = "../../protocol/tests/harness/mock_view.rs"]
 mod sketch;
-mod snapshot;
-mod team;
-mod wire;
+mod snapshot_reads;
+mod station_process;
+mod task_claims;
+mod wal;
+mod weak;

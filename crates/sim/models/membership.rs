@@ -5,90 +5,90 @@
 
 use plurix_wire::Durability;
 
-use crate::check::{Reach, check, refute};
-use crate::cluster::{Bounds, Setup, Wrong};
-use crate::log::Log;
-use crate::memory::{Cell, Missing, Tx};
-use crate::process::{How, Program, Wish};
-use crate::rules;
+use crate::check::{Scenario, check, expect_violation};
+use crate::cluster::{Bug, FaultBudget, Setup};
+use crate::invariants;
+use crate::memory::{Cell, PageMiss, Tx};
+use crate::station_process::{Action, AttemptOutcome, Program};
+use crate::wal::Wal;
 
 const REGISTER: Cell = Cell::new(0, 0);
 const OTHER: Cell = Cell::new(0, 1);
 
 /// One entry of a script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Task {
+enum Op {
     Increment,
     /// Reads both registers.
-    Look,
+    Read,
     Leave,
 }
 
 /// A program that does its tasks in order.
 #[derive(Debug, Clone, Hash)]
 struct Worker {
-    tasks: &'static [Task],
+    ops: &'static [Op],
     committed: u64,
     /// Increments of which nobody learnt whether they happened.
     unknown: u64,
 }
 
 impl Worker {
-    fn new(tasks: &'static [Task]) -> Self {
+    fn new(ops: &'static [Op]) -> Self {
         Self {
-            tasks,
+            ops,
             committed: 0,
             unknown: 0,
         }
     }
 
-    fn finish_task(&mut self) {
-        self.tasks = &self.tasks[1..];
+    fn finish_op(&mut self) {
+        self.ops = &self.ops[1..];
     }
 }
 
 impl Program for Worker {
-    type Told = ();
+    type TxOutput = ();
 
-    fn wish(&self) -> Wish {
-        match self.tasks.first() {
-            None => Wish::Nothing,
-            Some(Task::Leave) => Wish::Leave,
-            Some(Task::Increment | Task::Look) => Wish::Transaction,
+    fn next_action(&self) -> Action {
+        match self.ops.first() {
+            None => Action::Nothing,
+            Some(Op::Leave) => Action::Leave,
+            Some(Op::Increment | Op::Read) => Action::Transaction,
         }
     }
 
-    fn body(&self, tx: &mut Tx<'_>) -> Result<(), Missing> {
+    fn body(&self, tx: &mut Tx<'_>) -> Result<(), PageMiss> {
         let value = tx.read(REGISTER)?;
-        if self.tasks.first() == Some(&Task::Increment) {
+        if self.ops.first() == Some(&Op::Increment) {
             tx.write(REGISTER, value + 1)
         } else {
             tx.read(OTHER).map(drop)
         }
     }
 
-    fn ended(&mut self, how: How, _: Option<()>) {
-        match how {
-            How::Again | How::Lost => return,
-            How::OnlyRead => {}
-            How::Committed => self.committed += 1,
-            How::Unknown => self.unknown += 1,
+    fn on_attempt_end(&mut self, outcome: AttemptOutcome, _: Option<()>) {
+        match outcome {
+            AttemptOutcome::Retry | AttemptOutcome::Lost => return,
+            AttemptOutcome::ReadOnly => {}
+            AttemptOutcome::Committed => self.committed += 1,
+            AttemptOutcome::Unknown => self.unknown += 1,
         }
-        self.finish_task();
+        self.finish_op();
     }
 
     fn successor(&self) -> Self {
         let mut next = self.clone();
-        if next.tasks.first() == Some(&Task::Increment) {
+        if next.ops.first() == Some(&Op::Increment) {
             next.unknown += 1;
-            next.finish_task();
+            next.finish_op();
         }
         next
     }
 }
 
 /// Every increment that was answered is in the register once, and none twice.
-fn each_once(log: &Log, workers: &[Worker]) -> bool {
+fn increments_applied_once(log: &Wal, workers: &[Worker]) -> bool {
     let value = log.value(REGISTER, log.number());
     let committed: u64 = workers.iter().map(|worker| worker.committed).sum();
     let unknown: u64 = workers.iter().map(|worker| worker.unknown).sum();
@@ -96,48 +96,52 @@ fn each_once(log: &Log, workers: &[Worker]) -> bool {
 }
 
 /// Both stations are members, and the programs act at once.
-fn setup(durability: Durability, scripts: &[&'static [Task]], bounds: Bounds) -> Setup<Worker> {
-    let workers = scripts.iter().map(|tasks| Worker::new(tasks)).collect();
+fn setup(durability: Durability, scripts: &[&'static [Op]], faults: FaultBudget) -> Setup<Worker> {
+    let workers = scripts.iter().map(|ops| Worker::new(ops)).collect();
     Setup {
-        goal: each_once,
-        hasty: true,
+        goal: increments_applied_once,
+        eager: true,
         joined: true,
-        bounds,
+        faults,
         ..Setup::new(durability, workers)
     }
 }
 
-const ONE: &[Task] = &[Task::Increment];
-const LOOK: &[Task] = &[Task::Look];
-const ONE_AND_LOOK: &[Task] = &[Task::Increment, Task::Look];
-const ONE_AND_LEAVE: &[Task] = &[Task::Increment, Task::Leave];
+const INCREMENT: &[Op] = &[Op::Increment];
+const READ: &[Op] = &[Op::Read];
+const INCREMENT_THEN_READ: &[Op] = &[Op::Increment, Op::Read];
+const INCREMENT_THEN_LEAVE: &[Op] = &[Op::Increment, Op::Leave];
 
 #[test]
-fn one_fault() {
-    let faulty = |bounds| setup(Durability::Memory, &[ONE, ONE], bounds);
-    let refused = &[Reach::Refused][..];
+fn commits_apply_once_despite_any_single_fault() {
+    let faulty = |faults| setup(Durability::Memory, &[INCREMENT, INCREMENT], faults);
+    let rejected = &[Scenario::CommitRejected][..];
     let joining = Setup {
         joined: false,
-        ..setup(Durability::Memory, &[ONE, LOOK], Bounds::NONE)
+        ..setup(Durability::Memory, &[INCREMENT, READ], FaultBudget::NONE)
     };
     let successor = || Setup {
-        numbered: true,
-        ..faulty(Bounds::DEATH)
+        reuse_station_id: true,
+        ..faulty(FaultBudget::STATION_CRASH)
     };
     let local = Setup {
-        local: true,
+        same_host: true,
         ..successor()
     };
-    let leaving = setup(Durability::Memory, &[ONE_AND_LEAVE, LOOK], Bounds::LOSS);
-    let unknown = &[Reach::Refused, Reach::Unknown][..];
+    let leaving = setup(
+        Durability::Memory,
+        &[INCREMENT_THEN_LEAVE, READ],
+        FaultBudget::DISCONNECT,
+    );
+    let unknown = &[Scenario::CommitRejected, Scenario::OutcomeUnknown][..];
     for (name, setup, reached) in [
         ("join", joining, &[][..]),
-        ("restart", faulty(Bounds::RESTART), refused),
-        ("loss", faulty(Bounds::LOSS), refused),
-        ("death", faulty(Bounds::DEATH), refused),
-        ("death, successor", successor(), refused),
-        ("death on one host, successor", local, refused),
-        ("silence", faulty(Bounds::SILENCE), unknown),
+        ("restart", faulty(FaultBudget::RESTART), rejected),
+        ("loss", faulty(FaultBudget::DISCONNECT), rejected),
+        ("death", faulty(FaultBudget::STATION_CRASH), rejected),
+        ("death, successor", successor(), rejected),
+        ("death on one host, successor", local, rejected),
+        ("silence", faulty(FaultBudget::SESSION_TIMEOUT), unknown),
         ("leave", leaving, &[]),
     ] {
         check(&format!("membership, {name}"), setup, reached);
@@ -146,36 +150,52 @@ fn one_fault() {
 
 #[test]
 #[ignore = "minutes; cargo xtask model runs it"]
-fn power_cut() {
-    let setup = setup(Durability::Durable, &[ONE, ONE], Bounds::RESTART);
-    check("membership, power cut", setup, &[Reach::Refused]);
+fn commits_apply_once_despite_power_loss() {
+    let setup = setup(
+        Durability::Durable,
+        &[INCREMENT, INCREMENT],
+        FaultBudget::RESTART,
+    );
+    check("membership, power cut", setup, &[Scenario::CommitRejected]);
 }
 
 #[test]
 #[ignore = "minutes; cargo xtask model runs it"]
-fn hesitating_programs() {
+fn commits_apply_once_with_interleaved_programs() {
     let setup = Setup {
-        hasty: false,
-        ..setup(Durability::Memory, &[ONE_AND_LOOK, ONE], Bounds::SILENCE)
+        eager: false,
+        ..setup(
+            Durability::Memory,
+            &[INCREMENT_THEN_READ, INCREMENT],
+            FaultBudget::SESSION_TIMEOUT,
+        )
     };
-    let reached = [Reach::Refused, Reach::Unknown];
+    let reached = [Scenario::CommitRejected, Scenario::OutcomeUnknown];
     check("membership, hesitating, silence", setup, &reached);
 }
 
 #[test]
-fn a_driver_that_answers_before_the_log_is_found() {
+fn detects_ack_before_wal_sync() {
     let setup = Setup {
-        wrong: Some(Wrong::AnswersEarly),
-        ..setup(Durability::Durable, &[ONE], Bounds::RESTART)
+        bug: Some(Bug::AckBeforeSync),
+        ..setup(Durability::Durable, &[INCREMENT], FaultBudget::RESTART)
     };
-    refute("membership, early answer", &setup, rules::REVEALED);
+    expect_violation(
+        "membership, early answer",
+        &setup,
+        invariants::LOGGED_BEFORE_VISIBLE,
+    );
 }
 
 #[test]
-fn a_leader_that_forgets_outcomes_is_found() {
+fn detects_leader_that_forgets_outcomes() {
     let setup = Setup {
-        wrong: Some(Wrong::ForgetsOutcomes),
-        ..setup(Durability::Memory, &[ONE], Bounds::RESTART)
+        bug: Some(Bug::ForgetOutcomes),
+        ..setup(Durability::Memory, &[INCREMENT], FaultBudget::RESTART)
     };
-    refute("membership, forgotten outcomes", &setup, rules::ANSWERED);
+    expect_violation(
+        "membership, forgotten outcomes",
+        &setup,
+        invariants::OUTCOME_MATCHES_WAL,
+    );
 }

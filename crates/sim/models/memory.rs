@@ -5,30 +5,30 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use plurix_protocol::station::{Install, Pages, Station};
-use plurix_wire::message::PageLines;
+use plurix_protocol::station::{InstallPages, PageMemory, Station};
+use plurix_wire::message::PageCacheLines;
 use plurix_wire::{
-    Incarnation, LINE_BYTES, LineMask, PAGE_BYTES, PageBytes, PageNumber, Section, WriteSet,
-    WriteSetBuilder,
+    CACHE_LINE_BYTES, CacheLineMask, Incarnation, PAGE_BYTES, PageBytes, PageNumber, Section,
+    WriteSet, WriteSetBuilder,
 };
 
 /// Eight bytes at the beginning of a line of their own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Cell {
     pub(crate) page: PageNumber,
-    pub(crate) line: usize,
+    pub(crate) cache_line: usize,
 }
 
 impl Cell {
-    pub(crate) const fn new(page: u32, line: usize) -> Self {
+    pub(crate) const fn new(page: u32, cache_line: usize) -> Self {
         Self {
             page: PageNumber(page),
-            line,
+            cache_line,
         }
     }
 
     pub(crate) fn offset(self) -> usize {
-        self.line * LINE_BYTES
+        self.cache_line * CACHE_LINE_BYTES
     }
 }
 
@@ -42,12 +42,12 @@ pub(crate) struct Memory {
 
 impl Memory {
     /// The memory as the protocol wants it lent.
-    pub(crate) fn lend(&mut self) -> Lent<'_> {
-        Lent(RefCell::new(self))
+    pub(crate) fn as_pages(&mut self) -> PagesRef<'_> {
+        PagesRef(RefCell::new(self))
     }
 
-    fn load(&self, cell: Cell) -> Result<u64, Missing> {
-        let page = self.pages.get(&cell.page).ok_or(Missing(cell.page))?;
+    fn load(&self, cell: Cell) -> Result<u64, PageMiss> {
+        let page = self.pages.get(&cell.page).ok_or(PageMiss(cell.page))?;
         let bytes = &page[cell.offset()..][..8];
         Ok(u64::from_le_bytes(bytes.try_into().expect("eight bytes")))
     }
@@ -65,9 +65,9 @@ impl Memory {
 }
 
 /// Memory lent to one call of the station.
-pub(crate) struct Lent<'a>(RefCell<&'a mut Memory>);
+pub(crate) struct PagesRef<'a>(RefCell<&'a mut Memory>);
 
-impl Install for Lent<'_> {
+impl InstallPages for PagesRef<'_> {
     fn install(&self, page: PageNumber, bytes: &PageBytes) {
         let before = self.0.borrow_mut().pages.insert(page, Arc::new(*bytes));
         assert!(before.is_none(), "only an absent page is installed");
@@ -78,7 +78,7 @@ impl Install for Lent<'_> {
     }
 }
 
-impl Pages for Lent<'_> {
+impl PageMemory for PagesRef<'_> {
     fn apply(&mut self, section: &Section<'_>) {
         let memory = self.0.get_mut();
         let page = memory.pages.get_mut(&section.page());
@@ -103,17 +103,17 @@ impl Pages for Lent<'_> {
 
 /// The transaction needs this page before it can go on.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Missing(pub(crate) PageNumber);
+pub(crate) struct PageMiss(pub(crate) PageNumber);
 
 /// One run of a transaction's body.
 pub(crate) struct Tx<'a> {
     memory: &'a mut Memory,
     station: &'a Station,
     /// What was read of the snapshot, in order.
-    pub(crate) seen: Vec<(Cell, u64)>,
+    pub(crate) reads: Vec<(Cell, u64)>,
     /// Whose end was relied on.
-    pub(crate) dead: BTreeSet<Incarnation>,
-    checked: BTreeSet<Cell>,
+    pub(crate) seen_failed: BTreeSet<Incarnation>,
+    read_cells: BTreeSet<Cell>,
     written: BTreeMap<Cell, u64>,
 }
 
@@ -122,25 +122,25 @@ impl<'a> Tx<'a> {
         Self {
             memory,
             station,
-            seen: Vec::new(),
-            dead: BTreeSet::new(),
-            checked: BTreeSet::new(),
+            reads: Vec::new(),
+            seen_failed: BTreeSet::new(),
+            read_cells: BTreeSet::new(),
             written: BTreeMap::new(),
         }
     }
 
     /// Reads a cell; the commit depends on it.
-    pub(crate) fn read(&mut self, cell: Cell) -> Result<u64, Missing> {
+    pub(crate) fn read(&mut self, cell: Cell) -> Result<u64, PageMiss> {
         let value = self.memory.load(cell)?;
-        self.checked.insert(cell);
+        self.read_cells.insert(cell);
         if !self.written.contains_key(&cell) {
-            self.seen.push((cell, value));
+            self.reads.push((cell, value));
         }
         Ok(value)
     }
 
     /// Writes a cell that the transaction need not know.
-    pub(crate) fn blind(&mut self, cell: Cell, value: u64) -> Result<(), Missing> {
+    pub(crate) fn write_blind(&mut self, cell: Cell, value: u64) -> Result<(), PageMiss> {
         let before = self.memory.load(cell)?;
         self.memory.undo.push((cell, before));
         self.memory.store(cell, value);
@@ -149,13 +149,13 @@ impl<'a> Tx<'a> {
     }
 
     /// Writes a cell that the transaction has opened, and so read.
-    pub(crate) fn write(&mut self, cell: Cell, value: u64) -> Result<(), Missing> {
+    pub(crate) fn write(&mut self, cell: Cell, value: u64) -> Result<(), PageMiss> {
         self.read(cell)?;
-        self.blind(cell, value)
+        self.write_blind(cell, value)
     }
 
     /// This life.
-    pub(crate) fn own(&self) -> Incarnation {
+    pub(crate) fn incarnation(&self) -> Incarnation {
         self.station
             .incarnation()
             .expect("a transaction runs in a session")
@@ -165,20 +165,23 @@ impl<'a> Tx<'a> {
     pub(crate) fn is_alive(&mut self, incarnation: Incarnation) -> bool {
         let alive = self.station.is_alive(incarnation);
         if !alive {
-            self.dead.insert(incarnation);
+            self.seen_failed.insert(incarnation);
         }
         alive
     }
 
     /// The lines read, as a commit names them.
-    pub(crate) fn read_set(&self) -> Vec<PageLines> {
-        let mut lines: BTreeMap<PageNumber, LineMask> = BTreeMap::new();
-        for cell in &self.checked {
-            lines.entry(cell.page).or_default().0 |= 1 << cell.line;
+    pub(crate) fn read_set(&self) -> Vec<PageCacheLines> {
+        let mut lines: BTreeMap<PageNumber, CacheLineMask> = BTreeMap::new();
+        for cell in &self.read_cells {
+            lines.entry(cell.page).or_default().0 |= 1 << cell.cache_line;
         }
-        let reads = lines.into_iter();
-        reads
-            .map(|(page, lines)| PageLines { page, lines })
+        let entries = lines.into_iter();
+        entries
+            .map(|(page, lines)| PageCacheLines {
+                page,
+                cache_lines: lines,
+            })
             .collect()
     }
 

@@ -11,40 +11,40 @@ pub(crate) const EXACT_PERMILLE: u64 = 1000;
 #[derive(Debug, Clone)]
 pub(crate) struct Clock {
     /// It has run at this rate since then, when it showed `shown`.
-    since: Time,
-    shown: Time,
+    base_time: Time,
+    base_reading: Time,
     /// Thousandths of a second that it counts in a second.
-    permille: u64,
+    rate_permille: u64,
 }
 
 impl Clock {
     /// A clock that shows `shown` at the beginning of virtual time.
-    pub(crate) fn new(shown: Time, permille: u64) -> Self {
+    pub(crate) fn new(reading: Time, rate_permille: u64) -> Self {
         Self {
-            since: Time(0),
-            shown,
-            permille,
+            base_time: Time(0),
+            base_reading: reading,
+            rate_permille,
         }
     }
 
     /// What it shows at `now`.
-    pub(crate) fn at(&self, now: Time) -> Time {
-        let passed = u128::from(now.since(self.since).0) * u128::from(self.permille);
-        self.shown + Span((passed / u128::from(EXACT_PERMILLE)) as u64)
+    pub(crate) fn read(&self, now: Time) -> Time {
+        let elapsed = u128::from(now.since(self.base_time).0) * u128::from(self.rate_permille);
+        self.base_reading + Span((elapsed / u128::from(EXACT_PERMILLE)) as u64)
     }
 
     /// When it will first show `shown` or more.
-    pub(crate) fn when(&self, shown: Time) -> Time {
-        let ahead = u128::from(shown.since(self.shown).0) * u128::from(EXACT_PERMILLE);
-        let span = ahead.div_ceil(u128::from(self.permille));
-        self.since + Span(u64::try_from(span).unwrap_or(u64::MAX))
+    pub(crate) fn virtual_time_of(&self, reading: Time) -> Time {
+        let ahead = u128::from(reading.since(self.base_reading).0) * u128::from(EXACT_PERMILLE);
+        let span = ahead.div_ceil(u128::from(self.rate_permille));
+        self.base_time + Span(u64::try_from(span).unwrap_or(u64::MAX))
     }
 
     /// From `now` on it runs at another rate, after a leap forward.
-    pub(crate) fn disturb(&mut self, now: Time, permille: u64, leap: Span) {
-        self.shown = self.at(now) + leap;
-        self.since = now;
-        self.permille = permille;
+    pub(crate) fn skew(&mut self, now: Time, rate_permille: u64, jump: Span) {
+        self.base_reading = self.read(now) + jump;
+        self.base_time = now;
+        self.rate_permille = rate_permille;
     }
 }
 
@@ -53,24 +53,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_due_is_shown_when_it_is_due() {
-        for permille in [500, 999, 1000, 1001, 2000] {
-            let mut clock = Clock::new(Time(12_345), permille);
-            clock.disturb(Time(7), permille + 1, Span(3));
-            for shown in 12_400..12_500 {
-                let due = clock.when(Time(shown));
-                assert!(clock.at(due) >= Time(shown));
-                assert!(clock.at(Time(due.0 - 1)) < Time(shown));
+    fn virtual_time_of_is_the_inverse_of_read() {
+        for rate_permille in [500, 999, 1000, 1001, 2000] {
+            let mut clock = Clock::new(Time(12_345), rate_permille);
+            clock.skew(Time(7), rate_permille + 1, Span(3));
+            for reading in 12_400..12_500 {
+                let due = clock.virtual_time_of(Time(reading));
+                assert!(clock.read(due) >= Time(reading));
+                assert!(clock.read(Time(due.0 - 1)) < Time(reading));
             }
         }
     }
 
     #[test]
-    fn what_is_never_due_stays_so() {
+    fn distant_deadline_does_not_overflow() {
         let clock = Clock::new(Time(5), 2000);
-        assert!(clock.when(Time(u64::MAX)) > Time(u64::MAX / 3));
+        assert!(clock.virtual_time_of(Time(u64::MAX)) > Time(u64::MAX / 3));
         assert_eq!(
-            Clock::new(Time(5), 500).when(Time(u64::MAX)),
+            Clock::new(Time(5), 500).virtual_time_of(Time(u64::MAX)),
             Time(u64::MAX)
         );
     }

@@ -15,8 +15,8 @@ use plurix_protocol::Time;
 use plurix_wire::Generation;
 
 use crate::oracle::blackbox::{self, Outcome, Transaction, Verdict};
-use crate::oracle::{Attempt, Moment, Violation};
-use crate::program::At;
+use crate::oracle::{Attempt, CommitPoint, Violation};
+use crate::program::ProgramState;
 use crate::workload::REGISTER_BYTES;
 use crate::world::World;
 
@@ -31,45 +31,45 @@ pub(crate) struct History {
     /// By station.
     running: BTreeMap<usize, Transaction>,
     /// When each station asked for the newest snapshot.
-    asked: BTreeMap<usize, Time>,
-    went_back: bool,
+    latest_requested_at: BTreeMap<usize, Time>,
+    rolled_back: bool,
 }
 
 impl History {
-    pub(crate) fn asked(&mut self, station: usize, now: Time) {
-        self.asked.insert(station, now);
+    pub(crate) fn on_latest_requested(&mut self, station: usize, now: Time) {
+        self.latest_requested_at.insert(station, now);
     }
 
     /// Answered commits are lost.
-    pub(crate) fn goes_back(&mut self) {
-        self.went_back = true;
+    pub(crate) fn on_rollback(&mut self) {
+        self.rolled_back = true;
     }
 
     /// A transaction begins in `session`, after it asked for the `newest` snapshot or not.
-    pub(crate) fn begins(
+    pub(crate) fn on_begin(
         &mut self,
         station: usize,
         session: u64,
         now: Time,
-        at: Moment,
+        at: CommitPoint,
         newest: bool,
     ) {
-        self.went_back |= at.generation > Generation(0);
-        let asked = self.asked.remove(&station).filter(|_| newest);
+        self.rolled_back |= at.generation > Generation(0);
+        let requested_at = self.latest_requested_at.remove(&station).filter(|_| newest);
         let transaction = Transaction {
             session,
             begin: now.0,
             end: now.0,
-            newest_at: asked.map(|time| time.0),
+            latest_requested_at: requested_at.map(|time| time.0),
             reads: Vec::new(),
             writes: Vec::new(),
-            outcome: Outcome::NotHappened,
+            outcome: Outcome::Aborted,
         };
         self.running.insert(station, transaction);
     }
 
     /// It has read `bytes`; registers that it wrote itself tell nothing of others.
-    pub(crate) fn read(
+    pub(crate) fn on_read(
         &mut self,
         station: usize,
         attempt: &Attempt,
@@ -81,7 +81,7 @@ impl History {
         };
         let registers = range.step_by(REGISTER_BYTES as usize);
         for (register, value) in registers.zip(bytes.chunks_exact(REGISTER_BYTES as usize)) {
-            if !attempt.own.contains_key(&register) {
+            if !attempt.writes.contains_key(&register) {
                 let value = u64::from_le_bytes(value.try_into().expect("eight bytes"));
                 transaction.reads.push((register, value));
             }
@@ -90,15 +90,21 @@ impl History {
 
     /// It is over. What it wrote is what it leaves in its registers, but for those that it opened
     /// and left as they were.
-    pub(crate) fn ends(&mut self, station: usize, attempt: &Attempt, now: Time, outcome: Outcome) {
+    pub(crate) fn on_end(
+        &mut self,
+        station: usize,
+        attempt: &Attempt,
+        now: Time,
+        outcome: Outcome,
+    ) {
         let Some(mut transaction) = self.running.remove(&station) else {
             return;
         };
         let mut registers: BTreeMap<u64, u64> = BTreeMap::new();
-        for (offset, byte) in &attempt.own {
-            let (register, place) = (offset / REGISTER_BYTES, offset % REGISTER_BYTES);
+        for (offset, byte) in &attempt.writes {
+            let (register, byte_index) = (offset / REGISTER_BYTES, offset % REGISTER_BYTES);
             *registers.entry(register * REGISTER_BYTES).or_default() |=
-                u64::from(*byte) << (8 * place);
+                u64::from(*byte) << (8 * byte_index);
         }
         let reads = &transaction.reads;
         transaction.writes = registers
@@ -117,44 +123,44 @@ impl History {
 
 impl World {
     /// Judges the history as soon as it is long enough.
-    pub(crate) fn judge_full_history(&mut self) -> Result<(), Violation> {
+    pub(crate) fn check_history_if_full(&mut self) -> Result<(), Violation> {
         match &self.history {
-            Some(history) if history.is_full() => self.judge_history(),
+            Some(history) if history.is_full() => self.check_history(),
             _ => Ok(()),
         }
     }
 
     /// Ends the history here, and judges it.
-    pub(crate) fn judge_history(&mut self) -> Result<(), Violation> {
+    pub(crate) fn check_history(&mut self) -> Result<(), Violation> {
         for index in 0..self.members.len() {
-            self.program_is_gone(index);
+            self.abandon_transaction(index);
         }
         let Some(history) = self.history.take() else {
             return Ok(());
         };
-        if history.went_back {
-            self.tally.went_back += 1;
+        if history.rolled_back {
+            self.stats.histories_rolled_back += 1;
             return Ok(());
         }
         match blackbox::check(&history.ended, STEPS_MAX)? {
-            Verdict::Explained(_) => self.tally.explained += 1,
-            Verdict::Undecided => self.tally.undecided += 1,
+            Verdict::Valid(_) => self.stats.histories_valid += 1,
+            Verdict::Undecided => self.stats.histories_undecided += 1,
         }
         Ok(())
     }
 
     /// Nobody will ever learn what becomes of a program's transaction.
-    pub(crate) fn program_is_gone(&mut self, index: usize) {
+    pub(crate) fn abandon_transaction(&mut self, index: usize) {
         let Some(process) = &self.members[index].process else {
             return;
         };
         let program = &process.program;
-        let outcome = match program.at {
-            At::Committing => Outcome::Unknown,
-            _ => Outcome::NotHappened,
+        let outcome = match program.run_state {
+            ProgramState::Committing => Outcome::Unknown,
+            _ => Outcome::Aborted,
         };
         if let Some(history) = &mut self.history {
-            history.ends(index, &program.attempt, self.now, outcome);
+            history.on_end(index, &program.attempt, self.now, outcome);
         }
     }
 }

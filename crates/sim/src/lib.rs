@@ -19,58 +19,58 @@
 //! Several page servers are simulated in a world of their own (`servers/`), with programs that only write and read.
 //!
 //! A run is a function of its seed and of a [`Mask`], which [`shrink()`] makes as small as it can when
-//! the run fails; [`record`] tells the story of one, in lines or as a [chart](Story::svg).
+//! the run fails; [`record`] tells the story of one, in lines or as a [chart](RecordedRun::svg).
 //!
 //! To add a fault: a variant of `nemesis::Fault` and its stroke. To add an oracle: a file in
 //! `oracle/` that names its source, and the place in the run where it looks. To see that an oracle
-//! works: a [`Canary`], a bug planted on purpose in the code under test.
+//! works: a [`Mutant`], a bug planted on purpose in the code under test.
 
-mod brief;
 mod chart;
 mod clock;
+mod event_queue;
 mod history;
 mod library;
 mod mask;
-mod member;
-mod named;
+mod message_summary;
+mod named_enum;
 mod nemesis;
 mod network;
 pub mod oracle;
 mod panics;
 mod plan;
 mod program;
-mod queue;
 mod random;
+mod recorded_run;
+mod replicated;
+mod rogue_client;
 mod scale;
 mod server;
-mod servers;
 mod shrink;
-mod story;
-mod stranger;
-mod tally;
+mod station_driver;
+mod stats;
 mod team;
 mod trace;
 mod workload;
 mod world;
 
-use plurix_wire::canary;
-pub use plurix_wire::canary::Canary;
+use plurix_wire::mutant;
+pub use plurix_wire::mutant::Mutant;
 use serde::Serialize;
 
-pub use mask::{Mask, Numbers, NumbersError};
+pub use mask::{Mask, NumberSet, ParseNumberSetError};
 pub use oracle::Violation;
-pub use panics::keep_panics_quiet;
+pub use panics::install_quiet_panic_hook;
 pub use random::Random;
-pub use scale::{Clock, Figures, Traffic, scale};
+pub use recorded_run::{RecordedRun, record, run_twice};
+pub use scale::{Clock, ScaleMetrics, Traffic, measure_scale};
 pub use shrink::{Progress, shrink};
-pub use story::{Story, record, run_twice};
-pub use tally::{Mark, Tally};
-use trace::{Recording, Trace};
+pub use stats::{CoveragePoint, RunStats};
+use trace::{Trace, TraceOptions};
 use world::World;
 
 /// What is simulated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Stage {
+pub enum Target {
     /// A page server and stations that run transactions.
     #[default]
     Cluster,
@@ -80,13 +80,13 @@ pub enum Stage {
     Servers,
 }
 
-impl Stage {
+impl Target {
     /// Where a planted bug can be found.
     #[must_use]
-    pub fn of(canary: Canary) -> Self {
-        match canary.is_of_teams() {
+    pub fn for_mutant(mutant: Mutant) -> Self {
+        match mutant.affects_teams() {
             true => Self::Team,
-            false if canary.is_of_servers() => Self::Servers,
+            false if mutant.affects_replication() => Self::Servers,
             false => Self::Cluster,
         }
     }
@@ -96,13 +96,13 @@ impl Stage {
 #[derive(Debug, Clone, Default)]
 pub struct Options {
     /// What is simulated.
-    pub stage: Stage,
+    pub target: Target,
     /// A bug to plant; only in a build with debug assertions.
-    pub canary: Option<Canary>,
+    pub mutant: Option<Mutant>,
     /// What to leave out.
     pub mask: Mask,
     /// Judge what programs saw by the black-box check alone; every seed then collects a history.
-    pub black_box_alone: bool,
+    pub black_box_only: bool,
     /// If not zero, faults go on until the log has had so many commits, and the seed's mix is made
     /// fit for that: nobody pauses, links are quick, faults are rarer.
     pub commits: u64,
@@ -122,30 +122,30 @@ pub struct Report {
     /// Virtual time of the run, in nanoseconds.
     pub virtual_ns: u64,
     /// Fault strokes whose time came, masked out or not.
-    pub strokes: u64,
+    pub fault_count: u64,
     /// Stations that there are, masked out or not.
     pub stations: usize,
     /// What happened, counted.
-    pub tally: Tally,
+    pub stats: RunStats,
 }
 
 /// Why a run ended before its end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, thiserror::Error)]
-#[error("{oracle}: {what}")]
+#[error("{oracle}: {message}")]
 pub struct Failure {
     /// The oracle that noticed; `panic` if the code under test did.
     pub oracle: String,
     /// What it saw.
-    pub what: String,
-    /// Where the code panicked, if it did and [`keep_panics_quiet`] was called before.
-    pub place: Option<String>,
+    pub message: String,
+    /// Where the code panicked, if it did and [`install_quiet_panic_hook`] was called before.
+    pub location: Option<String>,
 }
 
 impl Failure {
     /// Whether both are signs of the same bug, as far as anybody can tell from outside.
     #[must_use]
-    pub fn resembles(&self, other: &Self) -> bool {
-        (&self.oracle, &self.place) == (&other.oracle, &other.place)
+    pub fn is_same_bug(&self, other: &Self) -> bool {
+        (&self.oracle, &self.location) == (&other.oracle, &other.location)
     }
 }
 
@@ -153,8 +153,8 @@ impl From<Violation> for Failure {
     fn from(violation: Violation) -> Self {
         Self {
             oracle: violation.oracle.to_owned(),
-            what: violation.what,
-            place: None,
+            message: violation.what,
+            location: None,
         }
     }
 }
@@ -166,18 +166,20 @@ impl From<Violation> for Failure {
 /// If a bug is to be planted that this build does not have.
 #[must_use]
 pub fn run(seed: u64, options: &Options) -> Report {
-    run_recording(seed, options, Recording::default()).0
+    run_recording(seed, options, TraceOptions::default()).0
 }
 
-fn run_recording(seed: u64, options: &Options, recording: Recording) -> (Report, Trace) {
+fn run_recording(seed: u64, options: &Options, recording: TraceOptions) -> (Report, Trace) {
     assert!(
-        options.canary.is_none() || canary::PLANTABLE,
+        options.mutant.is_none() || mutant::AVAILABLE,
         "a release has no bug to plant"
     );
     #[cfg(debug_assertions)]
-    let _planted = options.canary.map(|bug| canary::plant(bug, seed));
-    if options.stage == Stage::Servers {
-        return servers::run(seed, options, recording);
+    let _enabled = options
+        .mutant
+        .map(|selected| mutant::enable(selected, seed));
+    if options.target == Target::Servers {
+        return replicated::run(seed, options, recording);
     }
     let mut world = World::new(seed, options, recording);
     let failure = end(panics::catch(|| world.run()));
@@ -187,9 +189,9 @@ fn run_recording(seed: u64, options: &Options, recording: Recording) -> (Report,
         failure,
         trace_hash: format!("{:016x}", world.trace.hash()),
         virtual_ns: world.now.0,
-        strokes: world.strokes,
+        fault_count: world.fault_count,
         stations: world.members.len(),
-        tally: world.tally,
+        stats: world.stats,
     };
     (report, world.trace)
 }

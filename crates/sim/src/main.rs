@@ -1,8 +1,8 @@
 //! The simulator's command: runs one seed, or many until one fails; makes a failing run smaller,
 //! says how to repeat it, and draws it.
 
-mod canaries;
 mod command;
+mod mutants;
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser, value_parser};
-use plurix_sim::{Canary, Mask, Numbers, Options, Stage};
+use plurix_sim::{Mask, Mutant, NumberSet, Options, Target};
 use signal_hook::consts::SIGPIPE;
 
 const EXAMPLES: &str = "\
@@ -54,7 +54,7 @@ struct Arguments {
     #[command(subcommand)]
     mode: Option<Mode>,
     #[command(flatten)]
-    runs: Runs,
+    runs: RunArgs,
     /// Judge what programs saw by the black-box check alone, in every seed.
     #[arg(long)]
     black_box_alone: bool,
@@ -65,40 +65,40 @@ struct Arguments {
 
 /// Which seeds to run, of whatever is simulated, and what to make of them.
 #[derive(Debug, clap::Args)]
-struct Runs {
+struct RunArgs {
     #[command(flatten)]
-    seeds: Seeds,
+    seeds: SeedArgs,
     #[command(flatten)]
     mask: MaskOptions,
     #[command(flatten)]
-    output: Output,
+    output: OutputArgs,
     #[command(flatten)]
-    shrink: Shrink,
+    shrink: ShrinkArgs,
     /// Run each seed twice and compare the traces.
     #[arg(long)]
     twice: bool,
     /// Plant this bug; only in a build with debug assertions.
-    #[arg(long, value_name = "NAME", value_parser = canaries::parse)]
-    canary: Option<Canary>,
+    #[arg(long, value_name = "NAME", value_parser = mutants::parse)]
+    canary: Option<Mutant>,
 }
 
 #[derive(Debug, clap::Subcommand)]
 enum Mode {
     /// Run teams of stations on weak memory.
     #[command(after_help = TEAM_EXAMPLES)]
-    Team(Box<Runs>),
+    Team(Box<RunArgs>),
     /// Run several page servers with one log.
     #[command(after_help = SERVERS_EXAMPLES)]
-    Servers(Box<Runs>),
+    Servers(Box<RunArgs>),
     /// Plant each bug in turn and see in how many seeds which oracle notices it.
-    Canaries(canaries::Hunt),
+    Canaries(mutants::MutationArgs),
     /// Measure what a commit costs as stations become more.
     Scale(command::scale::ScaleOptions),
 }
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Which seeds")]
-struct Seeds {
+struct SeedArgs {
     /// Run this seed.
     #[arg(long, default_value_t = 1, conflicts_with_all = ["seeds", "duration"])]
     seed: u64,
@@ -116,8 +116,8 @@ struct Seeds {
     jobs: Option<NonZeroUsize>,
 }
 
-impl Seeds {
-    fn are_many(&self) -> bool {
+impl SeedArgs {
+    fn is_multiple(&self) -> bool {
         self.seeds.is_some() || self.duration.is_some()
     }
 }
@@ -127,10 +127,10 @@ impl Seeds {
 struct MaskOptions {
     /// Let only these stations take part: 0,2,5-9.
     #[arg(long, value_name = "LIST", conflicts_with_all = ["seeds", "duration"])]
-    stations_only: Option<Numbers>,
+    stations_only: Option<NumberSet>,
     /// Let only these faults happen, counted from 0: 3,17-20, or none.
     #[arg(long, value_name = "LIST", conflicts_with_all = ["seeds", "duration"])]
-    faults_only: Option<Numbers>,
+    faults_only: Option<NumberSet>,
     /// End the faults and the random programs after this event.
     #[arg(long, value_name = "N", conflicts_with_all = ["seeds", "duration"])]
     until_event: Option<u64>,
@@ -138,7 +138,7 @@ struct MaskOptions {
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Output")]
-struct Output {
+struct OutputArgs {
     /// Print every event of one seed; or write the run to FILE: .html or .svg for a chart, .txt for
     /// lines. With many seeds, what is written is the shrunk run of the one that fails.
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-", value_parser = command::parse_trace)]
@@ -153,7 +153,7 @@ struct Output {
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Shrinking")]
-struct Shrink {
+struct ShrinkArgs {
     /// Report a failing run as it is.
     #[arg(long)]
     no_shrink: bool,
@@ -168,18 +168,18 @@ struct Shrink {
 impl Arguments {
     fn options(&self) -> Options {
         Options {
-            black_box_alone: self.black_box_alone,
+            black_box_only: self.black_box_alone,
             commits: self.commits.unwrap_or(0),
-            ..self.runs.options(Stage::Cluster)
+            ..self.runs.options(Target::Cluster)
         }
     }
 }
 
-impl Runs {
-    fn options(&self, stage: Stage) -> Options {
+impl RunArgs {
+    fn options(&self, target: Target) -> Options {
         Options {
-            stage,
-            canary: self.canary,
+            target,
+            mutant: self.canary,
             mask: Mask {
                 stations: self.mask.stations_only.clone(),
                 faults: self.mask.faults_only.clone(),
@@ -190,9 +190,9 @@ impl Runs {
     }
 
     /// What of the arguments makes no sense together, beyond what their declarations say.
-    fn contradiction(&self) -> Option<&'static str> {
+    fn conflict(&self) -> Option<&'static str> {
         let prints = self.output.trace.is_some() && self.trace_file().is_none();
-        match self.seeds.are_many() {
+        match self.seeds.is_multiple() {
             true if prints => {
                 Some("--trace prints one seed; with many, name a file for the one that fails")
             }
@@ -212,32 +212,32 @@ impl Runs {
 
 /// Ends as others do when nobody reads what is printed any more (`… --trace | head`), where Rust would
 /// panic.
-fn end_with_the_reader() -> std::io::Result<()> {
+fn restore_default_sigpipe() -> std::io::Result<()> {
     let always = Arc::new(AtomicBool::new(true));
     signal_hook::flag::register_conditional_default(SIGPIPE, always).map(drop)
 }
 
 fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
-    end_with_the_reader().context("cannot ask for SIGPIPE")?;
+    restore_default_sigpipe().context("cannot ask for SIGPIPE")?;
     match &arguments.mode {
-        Some(Mode::Canaries(hunt)) => canaries::hunt(hunt),
+        Some(Mode::Canaries(args)) => mutants::mutation_test(args),
         Some(Mode::Scale(options)) => command::scale::run(options),
-        Some(Mode::Team(runs)) => run(runs, &runs.options(Stage::Team)),
-        Some(Mode::Servers(runs)) => run(runs, &runs.options(Stage::Servers)),
+        Some(Mode::Team(runs)) => run(runs, &runs.options(Target::Team)),
+        Some(Mode::Servers(runs)) => run(runs, &runs.options(Target::Servers)),
         None => run(&arguments.runs, &arguments.options()),
     }
 }
 
-fn run(runs: &Runs, options: &Options) -> anyhow::Result<ExitCode> {
-    if let Some(what) = runs.contradiction() {
+fn run(runs: &RunArgs, options: &Options) -> anyhow::Result<ExitCode> {
+    if let Some(message) = runs.conflict() {
         let mut command = Arguments::command();
-        command.error(ErrorKind::ArgumentConflict, what).exit();
+        command.error(ErrorKind::ArgumentConflict, message).exit();
     }
-    plurix_sim::keep_panics_quiet();
-    if runs.seeds.are_many() {
-        command::many::run(runs, options)
+    plurix_sim::install_quiet_panic_hook();
+    if runs.seeds.is_multiple() {
+        command::many_seeds::run(runs, options)
     } else {
-        command::one::run(runs, options)
+        command::single_seed::run(runs, options)
     }
 }

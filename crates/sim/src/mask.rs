@@ -12,9 +12,9 @@ use serde::Serialize;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Mask {
     /// Only these stations take part, counted from 0; the others never start.
-    pub stations: Option<Numbers>,
+    pub stations: Option<NumberSet>,
     /// Only these fault strokes happen, counted from 0 in the order in which they would.
-    pub faults: Option<Numbers>,
+    pub faults: Option<NumberSet>,
     /// Faults and random programs end after this event.
     pub until_event: Option<u64>,
 }
@@ -25,9 +25,9 @@ impl Mask {
         only.is_none_or(|only| only.0.contains(&(index as u64)))
     }
 
-    pub(crate) fn has_stroke(&self, stroke: u64) -> bool {
+    pub(crate) fn has_fault(&self, fault_index: u64) -> bool {
         let only = self.faults.as_ref();
-        only.is_none_or(|only| only.0.contains(&stroke))
+        only.is_none_or(|only| only.0.contains(&fault_index))
     }
 
     pub(crate) fn ends_chaos(&self, events: u64) -> bool {
@@ -54,9 +54,9 @@ impl fmt::Display for Mask {
 /// A set of numbers, written as `0,2,5-9`, or as `none`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
-pub struct Numbers(pub BTreeSet<u64>);
+pub struct NumberSet(pub BTreeSet<u64>);
 
-impl FromIterator<u64> for Numbers {
+impl FromIterator<u64> for NumberSet {
     fn from_iter<I: IntoIterator<Item = u64>>(numbers: I) -> Self {
         Self(numbers.into_iter().collect())
     }
@@ -65,28 +65,28 @@ impl FromIterator<u64> for Numbers {
 /// A text that does not say which numbers are meant.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is no number and no range of numbers; write such as 0,2,5-9, or none")]
-pub struct NumbersError(String);
+pub struct ParseNumberSetError(String);
 
 /// Longer ranges are a slip of the hand, and would fill memory.
 const RANGE_MAX: u64 = 1_000_000;
 
-impl FromStr for Numbers {
-    type Err = NumbersError;
+impl FromStr for NumberSet {
+    type Err = ParseNumberSetError;
 
-    fn from_str(text: &str) -> Result<Self, NumbersError> {
+    fn from_str(text: &str) -> Result<Self, ParseNumberSetError> {
         if text == "none" {
             return Ok(Self::default());
         }
         let mut numbers = BTreeSet::new();
         for piece in text.split(',') {
-            let wrong = || NumbersError(piece.to_owned());
-            let number = |digits: &str| digits.trim().parse::<u64>().map_err(|_| wrong());
+            let invalid = || ParseNumberSetError(piece.to_owned());
+            let number = |digits: &str| digits.trim().parse::<u64>().map_err(|_| invalid());
             let (first, last) = match piece.split_once('-') {
                 Some((first, last)) => (number(first)?, number(last)?),
                 None => (number(piece)?, number(piece)?),
             };
             if last < first || last - first > RANGE_MAX {
-                return Err(wrong());
+                return Err(invalid());
             }
             numbers.extend(first..=last);
         }
@@ -94,7 +94,7 @@ impl FromStr for Numbers {
     }
 }
 
-impl fmt::Display for Numbers {
+impl fmt::Display for NumberSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.0.is_empty() {
             return f.write_str("none");
@@ -122,19 +122,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_written_as_they_are_read() {
+    fn display_and_parse_round_trip() {
         for text in ["none", "0", "0,2,5-9", "3,4", "7,9-11,20"] {
-            let numbers: Numbers = text.parse().expect("a list");
+            let numbers: NumberSet = text.parse().expect("a list");
             assert_eq!(numbers.to_string(), text);
         }
-        let numbers: Numbers = "5,0-2,1".parse().expect("a list");
+        let numbers: NumberSet = "5,0-2,1".parse().expect("a list");
         assert_eq!(numbers, [0, 1, 2, 5].into_iter().collect());
     }
 
     #[test]
-    fn what_is_no_list_is_refused() {
+    fn rejects_malformed_lists() {
         for text in ["", "a", "1,,2", "3-1", "-1", "0-18446744073709551615"] {
-            assert!(text.parse::<Numbers>().is_err(), "{text}");
+            assert!(text.parse::<NumberSet>().is_err(), "{text}");
         }
     }
 }

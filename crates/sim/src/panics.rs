@@ -11,17 +11,17 @@ thread_local! {
     /// Whether this thread runs a simulation.
     static RUNNING: Cell<bool> = const { Cell::new(false) };
     /// Where it panicked last.
-    static PLACE: RefCell<Option<String>> = const { RefCell::new(None) };
+    static LOCATION: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
 /// From now on, panics inside of runs print nothing; reports tell where they were.
-pub fn keep_panics_quiet() {
-    let others = panic::take_hook();
+pub fn install_quiet_panic_hook() {
+    let previous_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         if RUNNING.get() {
-            PLACE.replace(info.location().map(ToString::to_string));
+            LOCATION.replace(info.location().map(ToString::to_string));
         } else {
-            others(info);
+            previous_hook(info);
         }
     }));
 }
@@ -29,15 +29,15 @@ pub fn keep_panics_quiet() {
 /// Calls `run`; returns what it does, or its panic.
 pub(crate) fn catch<T>(run: impl FnOnce() -> T) -> Result<T, Failure> {
     RUNNING.set(true);
-    let end = panic::catch_unwind(AssertUnwindSafe(run));
+    let result = panic::catch_unwind(AssertUnwindSafe(run));
     RUNNING.set(false);
-    end.map_err(|panic| {
-        let place = PLACE.take();
-        let at = place.iter().map(|place| format!(", at {place}"));
+    result.map_err(|panic| {
+        let location = LOCATION.take();
+        let at = location.iter().map(|location| format!(", at {location}"));
         Failure {
             oracle: "panic".to_owned(),
-            what: message(&*panic).to_owned() + &at.collect::<String>(),
-            place,
+            message: message(&*panic).to_owned() + &at.collect::<String>(),
+            location,
         }
     })
 }

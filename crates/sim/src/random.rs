@@ -9,7 +9,7 @@ use rand_chacha::rand_core::{RngCore, SeedableRng};
 
 /// What a stream is drawn for.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Purpose {
+pub(crate) enum RandomStream {
     Plan,
     Network,
     Faults,
@@ -17,10 +17,10 @@ pub(crate) enum Purpose {
     Audit,
     History,
     Clocks,
-    Strangers,
-    Decay,
+    RogueClients,
+    BitRot,
     Checkpoints,
-    Situation,
+    Scenario,
     /// How much memory stations have.
     Caches,
     /// Who runs on the leader's machine.
@@ -30,7 +30,7 @@ pub(crate) enum Purpose {
     /// When faults strike.
     Schedule,
     /// What one fault does.
-    Stroke(u64),
+    Fault(u64),
     /// The program of one station.
     Program(usize),
     /// The machine of one station.
@@ -48,36 +48,36 @@ pub(crate) enum Purpose {
 pub struct Random(ChaCha8Rng);
 
 impl Random {
-    pub(crate) fn new(seed: u64, purpose: Purpose) -> Self {
-        let stream = match purpose {
-            Purpose::Plan => 0,
-            Purpose::Network => 1,
-            Purpose::Faults => 2,
-            Purpose::Disk => 3,
-            Purpose::Audit => 5,
-            Purpose::History => 6,
-            Purpose::Clocks => 7,
-            Purpose::Strangers => 8,
-            Purpose::Decay => 9,
-            Purpose::Schedule => 10,
-            Purpose::Checkpoints => 11,
-            Purpose::Situation => 12,
-            Purpose::Caches => 13,
-            Purpose::Hosts => 14,
-            Purpose::Coherence => 15,
-            Purpose::Program(station) => 16 + station as u64,
-            Purpose::Machine(station) => 1 << 32 | station as u64,
-            Purpose::Links(station) => 2 << 32 | station as u64,
-            Purpose::Stroke(stroke) => 3 << 32 | stroke,
-            Purpose::Team(part) => 4 << 32 | part,
-            Purpose::Servers(part) => 5 << 32 | part,
+    pub(crate) fn new(seed: u64, kind: RandomStream) -> Self {
+        let stream = match kind {
+            RandomStream::Plan => 0,
+            RandomStream::Network => 1,
+            RandomStream::Faults => 2,
+            RandomStream::Disk => 3,
+            RandomStream::Audit => 5,
+            RandomStream::History => 6,
+            RandomStream::Clocks => 7,
+            RandomStream::RogueClients => 8,
+            RandomStream::BitRot => 9,
+            RandomStream::Schedule => 10,
+            RandomStream::Checkpoints => 11,
+            RandomStream::Scenario => 12,
+            RandomStream::Caches => 13,
+            RandomStream::Hosts => 14,
+            RandomStream::Coherence => 15,
+            RandomStream::Program(station) => 16 + station as u64,
+            RandomStream::Machine(station) => 1 << 32 | station as u64,
+            RandomStream::Links(station) => 2 << 32 | station as u64,
+            RandomStream::Fault(index) => 3 << 32 | index,
+            RandomStream::Team(component) => 4 << 32 | component,
+            RandomStream::Servers(component) => 5 << 32 | component,
         };
-        Self::of_stream(seed, stream)
+        Self::from_stream(seed, stream)
     }
 
     /// Stream number `stream` of `seed`.
     #[must_use]
-    pub fn of_stream(seed: u64, stream: u64) -> Self {
+    pub fn from_stream(seed: u64, stream: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         rng.set_stream(stream);
         Self(rng)
@@ -94,7 +94,7 @@ impl Random {
     }
 
     /// A number of `range`, small ones as likely as large ones.
-    pub(crate) fn log_within(&mut self, range: Range<u64>) -> u64 {
+    pub(crate) fn log_uniform(&mut self, range: Range<u64>) -> u64 {
         let (low, high) = ((range.start + 1).ilog2(), range.end.ilog2());
         let top = 1u64 << self.within(u64::from(low)..u64::from(high) + 1);
         self.within(top..2 * top)
@@ -106,9 +106,9 @@ impl Random {
     pub fn weighted(&mut self, weights: &[u64]) -> usize {
         let mut ticket = self.below(weights.iter().sum::<u64>().max(1));
         let chosen = weights.iter().position(|weight| {
-            let is_here = ticket < *weight;
+            let is_chosen = ticket < *weight;
             ticket = ticket.wrapping_sub(*weight);
-            is_here
+            is_chosen
         });
         chosen.unwrap_or_default()
     }

@@ -9,7 +9,7 @@
 //! Transactions on Software Engineering 28(2), 2002: `ddmin`, whose result is 1-minimal (without any
 //! one of the fault strokes left, the run no longer fails) if the bounds allowed it to end.
 
-use crate::mask::{Mask, Numbers};
+use crate::mask::{Mask, NumberSet};
 use crate::{Options, Report, run};
 
 /// How far shrinking has come.
@@ -21,7 +21,7 @@ pub struct Progress<'a> {
     pub smallest: &'a Report,
 }
 
-/// Looks for the smallest run of the seed of `failed` that fails like it. `go_on` is asked before
+/// Looks for the smallest run of the seed of `failed` that fails like it. `should_continue` is asked before
 /// each run, and ends the search by answering `false`.
 ///
 /// # Panics
@@ -30,7 +30,7 @@ pub struct Progress<'a> {
 pub fn shrink(
     failed: Report,
     options: &Options,
-    go_on: &mut dyn FnMut(&Progress<'_>) -> bool,
+    should_continue: &mut dyn FnMut(&Progress<'_>) -> bool,
 ) -> Report {
     let seed = failed.seed;
     let mut run_masked = |mask: Mask| {
@@ -40,26 +40,26 @@ pub fn shrink(
         };
         run(seed, &options)
     };
-    search(failed, &mut run_masked, go_on)
+    search(failed, &mut run_masked, should_continue)
 }
 
 fn search(
     failed: Report,
     run: &mut dyn FnMut(Mask) -> Report,
-    go_on: &mut dyn FnMut(&Progress<'_>) -> bool,
+    should_continue: &mut dyn FnMut(&Progress<'_>) -> bool,
 ) -> Report {
     assert!(failed.failure.is_some(), "there is nothing to shrink");
     let mut search = Search {
-        events_max: GROWTH_MAX * failed.tally.events,
+        events_max: GROWTH_MAX * failed.stats.events,
         best: failed,
         run,
         runs: 0,
-        go_on,
-        is_over: false,
+        should_continue,
+        is_stopped: false,
     };
     search.truncate();
     search.drop_stations();
-    search.minimise_faults();
+    search.minimize_faults();
     // With fewer stations and faults, the same moment comes after fewer events.
     search.truncate();
     search.best
@@ -75,8 +75,8 @@ struct Search<'a> {
     events_max: u64,
     run: &'a mut dyn FnMut(Mask) -> Report,
     runs: u64,
-    go_on: &'a mut dyn FnMut(&Progress<'_>) -> bool,
-    is_over: bool,
+    should_continue: &'a mut dyn FnMut(&Progress<'_>) -> bool,
+    is_stopped: bool,
 }
 
 impl Search<'_> {
@@ -87,17 +87,17 @@ impl Search<'_> {
             runs: self.runs,
             smallest: &self.best,
         };
-        self.is_over |= !(self.go_on)(&progress);
-        if self.is_over {
+        self.is_stopped |= !(self.should_continue)(&progress);
+        if self.is_stopped {
             return false;
         }
         self.runs += 1;
         let report = (self.run)(mask);
-        let alike = match (&report.failure, &self.best.failure) {
-            (Some(now), Some(before)) => now.resembles(before),
+        let is_same_bug = match (&report.failure, &self.best.failure) {
+            (Some(now), Some(before)) => now.is_same_bug(before),
             _ => false,
         };
-        let is_smaller = alike && report.tally.events <= self.events_max;
+        let is_smaller = is_same_bug && report.stats.events <= self.events_max;
         if is_smaller {
             self.best = report;
         }
@@ -106,11 +106,11 @@ impl Search<'_> {
 
     /// Ends the faults as early as a bisection finds.
     fn truncate(&mut self) {
-        let last = self.best.tally.events;
+        let last = self.best.stats.events;
         let until = self.best.mask.until_event.map_or(last, |u| u.min(last));
         let (mut passes, mut fails) = (0, until);
         let events_max = std::mem::replace(&mut self.events_max, last);
-        while fails - passes > 1 && !self.is_over {
+        while fails - passes > 1 && !self.is_stopped {
             let middle = passes + (fails - passes) / 2;
             let mask = Mask {
                 until_event: Some(middle),
@@ -128,13 +128,13 @@ impl Search<'_> {
     /// Leaves out every station without which the run fails still.
     fn drop_stations(&mut self) {
         for station in (0..self.best.stations as u64).rev() {
-            let mut left = self.stations();
-            left.retain(|other| *other != station);
-            if left.is_empty() || left.len() == self.stations().len() {
+            let mut remaining = self.stations();
+            remaining.retain(|other| *other != station);
+            if remaining.is_empty() || remaining.len() == self.stations().len() {
                 continue;
             }
             let mask = Mask {
-                stations: Some(left.into_iter().collect()),
+                stations: Some(remaining.into_iter().collect()),
                 ..self.best.mask.clone()
             };
             self.fails(mask);
@@ -149,108 +149,110 @@ impl Search<'_> {
     }
 
     /// `ddmin`: tries parts of the strokes, then what is left without each part, then smaller parts.
-    fn minimise_faults(&mut self) {
+    fn minimize_faults(&mut self) {
         if self.fails(self.with_faults(&[])) {
             return;
         }
-        let mut strokes = self.strokes();
-        let mut parts = 2;
-        while strokes.len() > 1 && !self.is_over {
-            let size = strokes.len().div_ceil(parts);
-            let pieces: Vec<Vec<u64>> = strokes.chunks(size).map(<[u64]>::to_vec).collect();
-            let rest = |piece: &Vec<u64>| -> Vec<u64> {
-                let left = strokes.iter().filter(|stroke| !piece.contains(stroke));
-                left.copied().collect()
+        let mut fault_indices = self.fault_indices();
+        let mut granularity = 2;
+        while fault_indices.len() > 1 && !self.is_stopped {
+            let size = fault_indices.len().div_ceil(granularity);
+            let subsets: Vec<Vec<u64>> = fault_indices.chunks(size).map(<[u64]>::to_vec).collect();
+            let complement = |subset: &Vec<u64>| -> Vec<u64> {
+                let remaining = fault_indices.iter().filter(|index| !subset.contains(index));
+                remaining.copied().collect()
             };
             // Of two pieces, each is what is left without the other.
-            let several = &pieces[..if pieces.len() > 2 { pieces.len() } else { 0 }];
-            let rests: Vec<Vec<u64>> = several.iter().map(rest).collect();
-            if let Some(piece) = pieces.iter().find(|p| self.fails(self.with_faults(p))) {
-                strokes = piece.clone();
-                parts = 2;
-            } else if let Some(rest) = rests.iter().find(|r| self.fails(self.with_faults(r))) {
-                strokes = rest.clone();
-                parts = (parts - 1).max(2);
+            let several = &subsets[..if subsets.len() > 2 { subsets.len() } else { 0 }];
+            let complements: Vec<Vec<u64>> = several.iter().map(complement).collect();
+            if let Some(subset) = subsets.iter().find(|p| self.fails(self.with_faults(p))) {
+                fault_indices = subset.clone();
+                granularity = 2;
+            } else if let Some(complement) =
+                complements.iter().find(|r| self.fails(self.with_faults(r)))
+            {
+                fault_indices = complement.clone();
+                granularity = (granularity - 1).max(2);
             } else if size == 1 {
                 break;
             } else {
-                parts = (2 * parts).min(strokes.len());
+                granularity = (2 * granularity).min(fault_indices.len());
             }
         }
     }
 
-    fn with_faults(&self, strokes: &[u64]) -> Mask {
+    fn with_faults(&self, fault_indices: &[u64]) -> Mask {
         Mask {
-            faults: Some(strokes.iter().copied().collect()),
+            faults: Some(fault_indices.iter().copied().collect()),
             ..self.best.mask.clone()
         }
     }
 
     /// The strokes that the best run knows of and does not leave out.
-    fn strokes(&self) -> Vec<u64> {
-        let all = 0..self.best.strokes;
+    fn fault_indices(&self) -> Vec<u64> {
+        let all = 0..self.best.fault_count;
         let only = self.best.mask.faults.clone();
-        let is_left = |stroke: &u64| only.as_ref().is_none_or(|Numbers(o)| o.contains(stroke));
-        all.filter(is_left).collect()
+        let is_enabled = |index: &u64| only.as_ref().is_none_or(|NumberSet(o)| o.contains(index));
+        all.filter(is_enabled).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Failure, Tally};
+    use crate::{Failure, RunStats};
 
     const STATIONS: usize = 5;
-    const STROKES: u64 = 90;
+    const FAULTS: u64 = 90;
 
     /// A run that fails at event 4000 at the latest, if station 2, strokes 3, 17 and 88, and chaos
     /// until event 1234 are in it.
-    fn pretend(mask: Mask) -> Report {
+    fn fake_run(mask: Mask) -> Report {
         let fails = mask.has_station(2)
-            && [3, 17, 88].iter().all(|stroke| mask.has_stroke(*stroke))
+            && [3, 17, 88].iter().all(|index| mask.has_fault(*index))
             && !mask.ends_chaos(1233);
         Report {
             seed: 1,
             failure: fails.then(|| Failure {
                 oracle: "numbering".to_owned(),
-                what: "two commits are one".to_owned(),
-                place: None,
+                message: "two commits are one".to_owned(),
+                location: None,
             }),
             trace_hash: String::new(),
             virtual_ns: 0,
-            strokes: STROKES,
+            fault_count: FAULTS,
             stations: STATIONS,
-            tally: Tally {
+            stats: RunStats {
                 events: 4000,
-                ..Tally::default()
+                ..RunStats::default()
             },
             mask,
         }
     }
 
     #[test]
-    fn what_is_left_is_what_is_needed() {
-        let failed = pretend(Mask::default());
-        let smallest = search(failed, &mut pretend, &mut |_| true);
+    fn shrinks_to_the_minimal_mask() {
+        let failed = fake_run(Mask::default());
+        let smallest = search(failed, &mut fake_run, &mut |_| true);
         let options = " --stations-only 2 --faults-only 3,17,88 --until-event 1234";
         assert_eq!(smallest.mask.to_string(), options);
     }
 
     #[test]
-    fn a_search_that_is_cut_short_answers_a_run_that_fails() {
+    fn interrupted_search_returns_a_failing_run() {
         for runs_max in 0..60 {
-            let failed = pretend(Mask::default());
-            let mut go_on = |progress: &Progress<'_>| progress.runs < runs_max;
-            let smallest = search(failed, &mut pretend, &mut go_on);
-            assert!(pretend(smallest.mask).failure.is_some());
+            let failed = fake_run(Mask::default());
+            let mut should_continue = |progress: &Progress<'_>| progress.runs < runs_max;
+            let smallest = search(failed, &mut fake_run, &mut should_continue);
+            assert!(fake_run(smallest.mask).failure.is_some());
         }
     }
 
     #[test]
-    fn another_oracle_is_another_failure() {
-        let failed = pretend(Mask::default());
+    fn failure_of_another_oracle_is_not_accepted() {
+        let failed = fake_run(Mask::default());
         let mut another = |mask: Mask| {
-            let mut report = pretend(mask);
+            let mut report = fake_run(mask);
             if let Some(failure) = &mut report.failure {
                 failure.oracle = "opacity".to_owned();
             }

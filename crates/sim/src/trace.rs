@@ -25,7 +25,7 @@ pub(crate) enum Lane {
     /// The station of this index.
     Station(usize),
     /// Whoever is no station.
-    Stranger,
+    RogueClient,
 }
 
 impl fmt::Display for Lane {
@@ -33,15 +33,15 @@ impl fmt::Display for Lane {
         match self {
             Self::Leader => f.write_str("leader"),
             Self::Station(index) => write!(f, "station {index}"),
-            Self::Stranger => f.write_str("stranger"),
+            Self::RogueClient => f.write_str("stranger"),
         }
     }
 }
 
 /// An incarnation as its two halves: the term that gave it, and its count in that.
-pub(crate) struct Life(pub(crate) Incarnation);
+pub(crate) struct ShortIncarnation(pub(crate) Incarnation);
 
-impl fmt::Display for Life {
+impl fmt::Display for ShortIncarnation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "i{}.{}", self.0.0 >> 32, self.0.0 as u32)
     }
@@ -49,7 +49,7 @@ impl fmt::Display for Life {
 
 /// What a message is about, for the eye.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Class {
+pub(crate) enum MessageClass {
     /// The beginning and the end of sessions.
     Session,
     /// Commits, and their answers.
@@ -59,12 +59,12 @@ pub(crate) enum Class {
     /// What others changed.
     Stream,
     /// A sign of life.
-    Beat,
+    Heartbeat,
 }
 
 /// How one run of a transaction ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Ending {
+pub(crate) enum AttemptResult {
     Committed(CommitNumber),
     /// A line that it read on this page had been written since.
     Conflict(PageNumber),
@@ -78,7 +78,7 @@ pub(crate) enum Ending {
     Unknown(Option<CommitNumber>),
 }
 
-impl fmt::Display for Ending {
+impl fmt::Display for AttemptResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Committed(number) => write!(f, "committed {number}"),
@@ -96,7 +96,7 @@ impl fmt::Display for Ending {
 
 /// What happened. Everything that tells two runs apart is here or in the bytes of frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Kind {
+pub(crate) enum EntryKind {
     /// Nothing that has a kind of its own.
     Note,
     /// The same, and whom it happened to.
@@ -106,14 +106,14 @@ pub(crate) enum Kind {
         frame: Option<u64>,
         from: Lane,
         to: Lane,
-        class: Class,
+        class: MessageClass,
     },
     /// A message arrived.
     Delivered { frame: u64, to: Lane },
     /// A message that was under way vanished with its connection.
-    Vanished { frame: u64 },
+    Dropped { frame: u64 },
     /// A fault struck.
-    Fault { stroke: u64 },
+    Fault { index: u64 },
     /// The faults are over.
     Healed,
     /// A process began.
@@ -129,7 +129,10 @@ pub(crate) enum Kind {
         snapshot: CommitNumber,
     },
     /// A transaction was over.
-    Finished { station: usize, ending: Ending },
+    Finished {
+        station: usize,
+        result: AttemptResult,
+    },
     /// The leader appended a commit to its log.
     Logged {
         generation: Generation,
@@ -142,7 +145,7 @@ pub(crate) enum Kind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) time: Time,
-    pub(crate) kind: Kind,
+    pub(crate) kind: EntryKind,
     /// What the kind leaves out.
     pub(crate) text: String,
 }
@@ -153,26 +156,26 @@ impl fmt::Display for Entry {
         write!(f, "{ms:6}.{ns:06} ")?;
         let text = &self.text;
         match self.kind {
-            Kind::Note => f.write_str(text),
-            Kind::Remark(lane) => write!(f, "{lane} {text}"),
-            Kind::Sent {
+            EntryKind::Note => f.write_str(text),
+            EntryKind::Remark(lane) => write!(f, "{lane} {text}"),
+            EntryKind::Sent {
                 frame: Some(frame),
                 from,
                 to,
                 ..
             } => write!(f, "{from} -> {to} [{frame}]: {text}"),
-            Kind::Sent { from, to, .. } => write!(f, "{from} -> {to} [never left]: {text}"),
-            Kind::Delivered { frame, to } => write!(f, "{to} <- [{frame}]"),
-            Kind::Vanished { frame } => write!(f, "[{frame}] is lost"),
-            Kind::Fault { stroke } => write!(f, "FAULT {stroke}: {text}"),
-            Kind::Healed => f.write_str("FAULTS END"),
-            Kind::Started(lane) => write!(f, "{lane} starts{text}"),
-            Kind::Ended(lane) => write!(f, "{lane} ends{text}"),
-            Kind::Frozen { lane, until } => {
+            EntryKind::Sent { from, to, .. } => write!(f, "{from} -> {to} [never left]: {text}"),
+            EntryKind::Delivered { frame, to } => write!(f, "{to} <- [{frame}]"),
+            EntryKind::Dropped { frame } => write!(f, "[{frame}] is lost"),
+            EntryKind::Fault { index } => write!(f, "FAULT {index}: {text}"),
+            EntryKind::Healed => f.write_str("FAULTS END"),
+            EntryKind::Started(lane) => write!(f, "{lane} starts{text}"),
+            EntryKind::Ended(lane) => write!(f, "{lane} ends{text}"),
+            EntryKind::Frozen { lane, until } => {
                 let ms = until.since(self.time).0 as f64 / 1e6;
                 write!(f, "{lane} freezes for {ms:.3} ms")
             }
-            Kind::Began {
+            EntryKind::Began {
                 station,
                 generation,
                 snapshot,
@@ -180,14 +183,14 @@ impl fmt::Display for Entry {
                 f,
                 "station {station} begins {text} at {generation}{snapshot}"
             ),
-            Kind::Finished { station, ending } => write!(f, "station {station} {ending}"),
-            Kind::Logged {
+            EntryKind::Finished { station, result } => write!(f, "station {station} {result}"),
+            EntryKind::Logged {
                 generation,
                 number,
                 id,
             } => {
-                let (life, sequence) = (Life(id.incarnation), id.sequence);
-                write!(f, "log {generation}{number} {life}{sequence} {text}")
+                let (incarnation, sequence) = (ShortIncarnation(id.incarnation), id.sequence);
+                write!(f, "log {generation}{number} {incarnation}{sequence} {text}")
             }
         }
     }
@@ -195,7 +198,7 @@ impl fmt::Display for Entry {
 
 /// What to do with the trace beside hashing it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Recording {
+pub(crate) struct TraceOptions {
     /// Print each line as it happens.
     pub(crate) print: bool,
     /// Keep so many entries, the last ones.
@@ -218,18 +221,18 @@ impl fmt::Write for Digest {
 /// The trace of one run.
 pub(crate) struct Trace {
     digest: Digest,
-    recording: Recording,
-    kept: VecDeque<Entry>,
+    options: TraceOptions,
+    entries: VecDeque<Entry>,
     /// Entries so far.
     length: u64,
 }
 
 impl Trace {
-    pub(crate) fn new(recording: Recording) -> Self {
+    pub(crate) fn new(options: TraceOptions) -> Self {
         Self {
             digest: Digest::default(),
-            recording,
-            kept: VecDeque::new(),
+            options,
+            entries: VecDeque::new(),
             length: 0,
         }
     }
@@ -238,16 +241,16 @@ impl Trace {
     pub(crate) fn note(&mut self, now: Time, text: fmt::Arguments<'_>) {
         // A digest takes any text.
         let _ = self.digest.write_fmt(text);
-        self.tell(now, Kind::Note, text);
+        self.record(now, EntryKind::Note, text);
     }
 
     /// Something happened. The text only explains it: it is not part of the hash, and not even put
     /// together unless it is kept.
-    pub(crate) fn tell(&mut self, now: Time, kind: Kind, text: fmt::Arguments<'_>) {
+    pub(crate) fn record(&mut self, now: Time, kind: EntryKind, text: fmt::Arguments<'_>) {
         self.digest.0.write_u64(now.0);
         kind.hash(&mut self.digest.0);
         self.length += 1;
-        if !self.recording.print && self.recording.keep == 0 {
+        if !self.options.print && self.options.keep == 0 {
             return;
         }
         let entry = Entry {
@@ -255,19 +258,19 @@ impl Trace {
             kind,
             text: text.to_string(),
         };
-        if self.recording.print {
+        if self.options.print {
             println!("{entry}");
         }
-        if self.kept.len() >= self.recording.keep {
-            self.kept.pop_front();
+        if self.entries.len() >= self.options.keep {
+            self.entries.pop_front();
         }
-        if self.recording.keep > 0 {
-            self.kept.push_back(entry);
+        if self.options.keep > 0 {
+            self.entries.push_back(entry);
         }
     }
 
     /// The bytes of a frame, which the text of its message only summarises.
-    pub(crate) fn bytes(&mut self, bytes: &[u8]) {
+    pub(crate) fn hash_frame(&mut self, bytes: &[u8]) {
         self.digest.0.write(bytes);
     }
 
@@ -281,7 +284,7 @@ impl Trace {
     }
 
     /// The entries that were kept.
-    pub(crate) fn into_kept(self) -> Vec<Entry> {
-        self.kept.into()
+    pub(crate) fn into_entries(self) -> Vec<Entry> {
+        self.entries.into()
     }
 }

@@ -16,48 +16,48 @@ use plurix_wire::frame;
 use plurix_wire::{PAGE_BYTES, PageNumber, StationId};
 
 use crate::Options;
-use crate::brief::{Brief, Told};
 use crate::clock::Clock;
+use crate::event_queue::{Event, EventQueue, Timer};
 use crate::history::History;
 use crate::mask::Mask;
-use crate::member::Member;
-use crate::nemesis::{Pace, Traps};
-use crate::network::{Network, Parties, Side};
+use crate::message_summary::{MessageSummary, Summarize};
+use crate::nemesis::{ArmedFaults, Slowdown};
+use crate::network::{Endpoints, Network, Side};
 use crate::oracle::{Oracles, Violation, convergence, progress};
 use crate::plan::Plan;
-use crate::program::At;
-use crate::queue::{Due, Event, Queue};
-use crate::random::{Purpose, Random};
+use crate::program::ProgramState;
+use crate::random::{Random, RandomStream};
+use crate::rogue_client::RogueClients;
 use crate::scale::Meter;
 use crate::server::Server;
-use crate::stranger::Strangers;
-use crate::tally::Tally;
+use crate::station_driver::Member;
+use crate::stats::RunStats;
 use crate::team::Team;
-use crate::trace::{Class, Kind, Lane, Recording, Trace};
+use crate::trace::{EntryKind, Lane, MessageClass, Trace, TraceOptions};
 
 /// Commits that each station must get done once the faults are over.
-pub(crate) const DUTIES: u32 = 3;
+pub(crate) const LIVENESS_COMMITS: u32 = 3;
 /// How long that may take, in virtual time.
-const DUTIES_MAX: Span = Span::from_millis(30_000);
+const LIVENESS_TIMEOUT: Span = Span::from_millis(30_000);
 /// How long nothing is begun before everybody is looked at.
-const REST: Span = Span::from_millis(2_000);
+const QUIESCE_TIME: Span = Span::from_millis(2_000);
 /// How long whoever has input to read hears nothing of the end of its connection.
-const LOOK: Span = Span::from_micros(100);
+const CLOSE_RETRY_DELAY: Span = Span::from_micros(100);
 /// From one look at shared memory to the next. If that took no time, two who are awake could speak for ever at one moment.
-const GLANCE: Span = Span(100);
+const SHM_POLL_DELAY: Span = Span(100);
 
 /// Where a run stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
     Chaos,
-    Duties,
-    Rest,
+    Liveness,
+    Quiesce,
 }
 
 /// A clock as the plan has it.
-fn clock(plan: &Plan, random: &mut Random) -> Clock {
-    let shown = Time(random.below(1 << 50));
-    Clock::new(shown, random.within(plan.clock_permille.clone()))
+fn random_clock(plan: &Plan, random: &mut Random) -> Clock {
+    let reading = Time(random.below(1 << 50));
+    Clock::new(reading, random.within(plan.clock_permille.clone()))
 }
 
 /// The cluster.
@@ -65,7 +65,7 @@ pub(crate) struct World {
     pub(crate) seed: u64,
     pub(crate) mask: Mask,
     pub(crate) now: Time,
-    pub(crate) queue: Queue,
+    pub(crate) queue: EventQueue,
     pub(crate) plan: Plan,
     pub(crate) network: Network,
     pub(crate) server: Server,
@@ -75,142 +75,154 @@ pub(crate) struct World {
     /// Collected in some seeds, until it is judged.
     pub(crate) history: Option<History>,
     /// What happens by chance and is nobody's in particular; during a fault, what it does.
-    pub(crate) chance: Random,
+    pub(crate) rng: Random,
     /// When faults strike.
-    pub(crate) schedule: Random,
+    pub(crate) fault_schedule_rng: Random,
     /// Faults that have struck or were masked out.
-    pub(crate) strokes: u64,
-    pub(crate) disk: Random,
-    pub(crate) audit: Random,
-    pub(crate) clocks: Random,
-    pub(crate) decay: Random,
-    pub(crate) traps: Traps,
-    pub(crate) strangers: Strangers,
+    pub(crate) fault_count: u64,
+    pub(crate) disk_rng: Random,
+    pub(crate) audit_rng: Random,
+    pub(crate) clock_rng: Random,
+    pub(crate) bit_rot_rng: Random,
+    pub(crate) armed_faults: ArmedFaults,
+    pub(crate) rogue_clients: RogueClients,
     pub(crate) trace: Trace,
-    pub(crate) tally: Tally,
+    pub(crate) stats: RunStats,
     pub(crate) phase: Phase,
     /// Whether faults still strike.
-    pub(crate) chaos: bool,
+    pub(crate) faults_enabled: bool,
     /// Faults go on until there have been so many commits.
-    pub(crate) commits_least: u64,
+    pub(crate) min_commits: u64,
     /// Whether syncs fail at present.
     pub(crate) disk_fails: bool,
     /// Counts what commits cost, if that is measured.
     pub(crate) meter: Option<Meter>,
-    phase_ends: Time,
+    phase_deadline: Time,
     /// Events at this moment.
-    at_once: u32,
+    events_at_instant: u32,
 }
 
 impl World {
-    pub(crate) fn new(seed: u64, options: &Options, recording: Recording) -> Self {
-        let mut plan = Plan::of(seed, options.stage);
+    pub(crate) fn new(seed: u64, options: &Options, recording: TraceOptions) -> Self {
+        let mut plan = Plan::from_seed(seed, options.target);
         if options.commits > 0 {
-            plan.hasten();
+            plan.tune_for_long_run();
         }
-        if options.black_box_alone {
+        if options.black_box_only {
             plan.collect_history();
         }
-        Self::of(plan, seed, options, recording)
+        Self::from_plan(plan, seed, options, recording)
     }
 
     /// The cluster of a plan.
-    pub(crate) fn of(plan: Plan, seed: u64, options: &Options, recording: Recording) -> Self {
+    pub(crate) fn from_plan(
+        plan: Plan,
+        seed: u64,
+        options: &Options,
+        recording: TraceOptions,
+    ) -> Self {
         let mut trace = Trace::new(recording);
         trace.note(Time(0), format_args!("seed {seed}: {plan}"));
         trace.note(Time(0), format_args!("{plan:?}"));
-        let mut clocks = Random::new(seed, Purpose::Clocks);
+        let mut clock_rng = Random::new(seed, RandomStream::Clocks);
         let members = (0..plan.stations)
             .map(|index| {
-                let number = plan.numbered.then_some(StationId(index as u32 + 1));
-                let clock = clock(&plan, &mut clocks);
+                let number = plan
+                    .fixed_station_ids
+                    .then_some(StationId(index as u32 + 1));
+                let clock = random_clock(&plan, &mut clock_rng);
                 Member::new(number, plan.role(index), clock, [seed, index as u64])
             })
             .collect();
-        let clock = clock(&plan, &mut clocks);
-        let weather = plan.weather.clone();
+        let clock = random_clock(&plan, &mut clock_rng);
+        let conditions = plan.network.clone();
         Self {
             seed,
             mask: options.mask.clone(),
             now: Time(0),
-            queue: Queue::default(),
-            network: Network::new(weather, seed),
+            queue: EventQueue::default(),
+            network: Network::new(conditions, seed),
             server: Server::new(&plan, clock),
             members,
             team: Team::new(seed, &plan, &options.mask),
             oracles: Oracles {
-                deaf: options.black_box_alone,
+                black_box_only: options.black_box_only,
                 ..Oracles::default()
             },
             history: plan.workload.aligned.then(History::default),
-            chance: Random::new(seed, Purpose::Faults),
-            schedule: Random::new(seed, Purpose::Schedule),
-            strokes: 0,
-            disk: Random::new(seed, Purpose::Disk),
-            audit: Random::new(seed, Purpose::Audit),
-            clocks,
-            decay: Random::new(seed, Purpose::Decay),
-            traps: Traps::default(),
-            strangers: Strangers::new(Random::new(seed, Purpose::Strangers)),
+            rng: Random::new(seed, RandomStream::Faults),
+            fault_schedule_rng: Random::new(seed, RandomStream::Schedule),
+            fault_count: 0,
+            disk_rng: Random::new(seed, RandomStream::Disk),
+            audit_rng: Random::new(seed, RandomStream::Audit),
+            clock_rng,
+            bit_rot_rng: Random::new(seed, RandomStream::BitRot),
+            armed_faults: ArmedFaults::default(),
+            rogue_clients: RogueClients::new(Random::new(seed, RandomStream::RogueClients)),
             trace,
-            tally: Tally::default(),
+            stats: RunStats::default(),
             phase: Phase::Chaos,
-            chaos: true,
-            commits_least: options.commits,
+            faults_enabled: true,
+            min_commits: options.commits,
             disk_fails: false,
             meter: None,
-            at_once: 0,
-            phase_ends: Time(0),
+            events_at_instant: 0,
+            phase_deadline: Time(0),
             plan,
         }
     }
 
     /// Runs to the end, or to the first violation.
     pub(crate) fn run(&mut self) -> Result<(), Violation> {
-        self.set_out();
+        self.start_cluster();
         while self.advance_time()? {
-            self.judge_full_history()?;
-            if self.phase == Phase::Chaos && self.mask.ends_chaos(self.tally.events) {
+            self.check_history_if_full()?;
+            if self.phase == Phase::Chaos && self.mask.ends_chaos(self.stats.events) {
                 self.heal();
             }
-            if self.is_over()? {
+            if self.check_finished()? {
                 return Ok(());
             }
         }
-        Err(progress::silence())
+        Err(progress::deadlock())
     }
 
     /// Starts everybody, and lets faults strike from now on.
-    pub(crate) fn set_out(&mut self) {
+    pub(crate) fn start_cluster(&mut self) {
         self.queue.push(self.now, Event::StartLeader);
         for member in 0..self.members.len() {
-            let span = self.chance.around(Span::from_millis(5));
+            let span = self.rng.around(Span::from_millis(5));
             // Of a team, who is left out still comes to its barriers.
             if self.has_team() || self.mask.has_station(member) {
                 self.queue.push(self.now + span, Event::StartMember(member));
             }
         }
         if self.has_team() {
-            self.queue.push(self.now, Event::Gather(0));
+            self.queue.push(self.now, Event::FormTeam(0));
         }
-        self.unleash();
-        self.queue.push(self.now + self.plan.chaos, Event::Heal);
+        self.schedule_faults();
+        self.queue
+            .push(self.now + self.plan.chaos_duration, Event::Heal);
     }
 
     /// Lets the next thing happen; returns whether there was one.
     pub(crate) fn advance_time(&mut self) -> Result<bool, Violation> {
         while let Some((time, event)) = self.queue.pop() {
-            if let Some(later) = self.deferred(time, &event) {
+            if let Some(later) = self.deferred_until(time, &event) {
                 self.queue.push(later, event);
                 continue;
             }
-            self.at_once = if time > self.now { 0 } else { self.at_once + 1 };
-            progress::time_goes_on(self.at_once, &event)?;
+            self.events_at_instant = if time > self.now {
+                0
+            } else {
+                self.events_at_instant + 1
+            };
+            progress::check_time_advances(self.events_at_instant, &event)?;
             self.now = time;
-            self.tally.events += 1;
+            self.stats.events += 1;
             self.dispatch(event)?;
-            for frame in self.network.take_vanished() {
-                self.tell(Kind::Vanished { frame }, format_args!(""));
+            for frame in self.network.take_dropped() {
+                self.record(EntryKind::Dropped { frame }, format_args!(""));
             }
             return Ok(true);
         }
@@ -218,51 +230,51 @@ impl World {
     }
 
     /// Whether the run has come to its end, which is judged then.
-    fn is_over(&mut self) -> Result<bool, Violation> {
+    fn check_finished(&mut self) -> Result<bool, Violation> {
         if self.has_team() {
             return self.is_team_done();
         }
-        if !self.phase_is_over()? {
+        if !self.advance_phase()? {
             return Ok(false);
         }
-        self.judge_history()?;
-        self.look_at_everybody()?;
+        self.check_history()?;
+        self.check_convergence()?;
         Ok(true)
     }
 
-    pub(crate) fn note(&mut self, what: fmt::Arguments<'_>) {
-        self.trace.note(self.now, what);
+    pub(crate) fn note(&mut self, text: fmt::Arguments<'_>) {
+        self.trace.note(self.now, text);
     }
 
     /// Tells the trace what happened; the text is put together only if somebody reads it.
-    pub(crate) fn tell(&mut self, kind: Kind, text: fmt::Arguments<'_>) {
-        self.trace.tell(self.now, kind, text);
+    pub(crate) fn record(&mut self, kind: EntryKind, text: fmt::Arguments<'_>) {
+        self.trace.record(self.now, kind, text);
     }
 
     /// Tells the trace what happens to somebody.
-    pub(crate) fn remark(&mut self, lane: Lane, text: fmt::Arguments<'_>) {
-        self.tell(Kind::Remark(lane), text);
+    pub(crate) fn note_at(&mut self, lane: Lane, text: fmt::Arguments<'_>) {
+        self.record(EntryKind::Remark(lane), text);
     }
 
     /// A process will notice that something is due, if it lives then.
-    pub(crate) fn schedule_due(&mut self, time: Time, lane: Lane, due: Due) {
-        let life = self.life(lane);
-        self.queue.push(time, Event::Due(lane, life, due));
+    pub(crate) fn schedule_timer(&mut self, time: Time, lane: Lane, timer: Timer) {
+        let process_id = self.process_id(lane);
+        self.queue.push(time, Event::Timer(lane, process_id, timer));
     }
 
     /// Counts the processes of a machine.
-    fn life(&self, lane: Lane) -> u64 {
+    fn process_id(&self, lane: Lane) -> u64 {
         match lane {
-            Lane::Leader => self.server.life,
-            Lane::Station(member) => self.members[member].life,
-            Lane::Stranger => 0,
+            Lane::Leader => self.server.process_id,
+            Lane::Station(member) => self.members[member].process_id,
+            Lane::RogueClient => 0,
         }
     }
 
-    pub(crate) fn send<M: Told>(&mut self, connection: ConnectionId, to: Side, message: &M) {
+    pub(crate) fn send<M: Summarize>(&mut self, connection: ConnectionId, to: Side, message: &M) {
         let mut bytes = Vec::new();
         frame::encode(message, &mut bytes).expect("the protocol bounds its messages");
-        let text = format_args!("{}", Brief(message));
+        let text = format_args!("{}", MessageSummary(message));
         self.send_frame(connection, to, bytes, message.class(), text);
     }
 
@@ -271,25 +283,25 @@ impl World {
         connection: ConnectionId,
         to: Side,
         bytes: Vec<u8>,
-        class: Class,
+        class: MessageClass,
         text: fmt::Arguments<'_>,
     ) {
-        let Some(parties) = self.network.parties(connection) else {
+        let Some(endpoints) = self.network.endpoints(connection) else {
             return;
         };
-        self.trace.bytes(&bytes);
-        self.tally.bytes += bytes.len() as u64;
+        self.trace.hash_frame(&bytes);
+        self.stats.bytes += bytes.len() as u64;
         if let Some(meter) = &mut self.meter {
-            meter.sent(to, bytes.len());
+            meter.on_frame_sent(to, bytes.len());
         }
         let sent = self.network.send(self.now, connection, to, bytes);
-        let kind = Kind::Sent {
+        let kind = EntryKind::Sent {
             frame: sent.map(|(frame, _)| frame),
-            from: parties.at(to.other()),
-            to: parties.at(to),
+            from: endpoints.at(to.other()),
+            to: endpoints.at(to),
             class,
         };
-        self.tell(kind, text);
+        self.record(kind, text);
         if let Some((_, Some(arrival))) = sent {
             self.queue.push(arrival, Event::Deliver(connection, to));
         }
@@ -304,25 +316,28 @@ impl World {
     }
 
     fn dispatch(&mut self, event: Event) -> Result<(), Violation> {
-        self.takes_time(&event);
+        self.charge_slowdown(&event);
         match event {
             Event::Deliver(connection, side) => return self.deliver(connection, side),
-            Event::Closed(connection, side) => return self.closed(connection, side),
-            Event::Due(lane, life, due) if life == self.life(lane) => return self.due(lane, due),
-            Event::Due(..) => {}
-            Event::Crash(member) if self.chaos => self.crash_member(member),
+            Event::Closed(connection, side) => return self.on_closed(connection, side),
+            Event::Timer(lane, process_id, timer) if process_id == self.process_id(lane) => {
+                return self.on_timer(lane, timer);
+            }
+            Event::Timer(..) => {}
+            Event::Crash(member) if self.faults_enabled => self.crash_member(member),
             Event::Crash(_) => {}
             Event::StartMember(member) => return self.start_member(member),
             Event::StartLeader => return self.start_leader(),
-            Event::DiskFree => self.mend_disk(),
-            Event::Gather(number) => return self.gather(number),
-            Event::Fault(fault) => return self.fault(fault),
+            Event::RepairDisk => self.repair_disk(),
+            Event::FormTeam(number) => return self.try_restart_team(number),
+            Event::Fault(fault) => return self.on_fault_due(fault),
             Event::SilentFault(team) => return self.next_silent_fault(team),
             Event::Replace(member, until) => self.replace_station(member, until),
-            Event::Zombie(member, life) => self.zombie_returns(member, life),
+            Event::Zombie(member, tag) => self.zombie_returns(member, tag),
             Event::Heal if self.phase != Phase::Chaos => {}
-            Event::Heal if self.tally.commits < self.commits_least => {
-                self.queue.push(self.now + self.plan.chaos, Event::Heal);
+            Event::Heal if self.stats.commits < self.min_commits => {
+                self.queue
+                    .push(self.now + self.plan.chaos_duration, Event::Heal);
             }
             Event::Heal => self.heal(),
         }
@@ -330,49 +345,49 @@ impl World {
     }
 
     /// What a living process waits for has come.
-    fn due(&mut self, lane: Lane, due: Due) -> Result<(), Violation> {
+    fn on_timer(&mut self, lane: Lane, timer: Timer) -> Result<(), Violation> {
         let Lane::Station(member) = lane else {
-            return match due {
-                Due::Synced => self.leader_synced(),
-                Due::SyncedAside => self.leader_synced_aside(),
-                Due::Job => self.leader_job(),
-                _ => self.leader_tick(),
+            return match timer {
+                Timer::Synced => self.on_sync_complete(),
+                Timer::BackgroundSynced => self.on_background_sync_complete(),
+                Timer::BackgroundJob => self.on_background_job(),
+                _ => self.tick_leader(),
             };
         };
-        match due {
-            Due::Connect => self.connect(member),
-            Due::Wake(token) if self.plan.library.is_some() => self.wake_library(member, token),
-            Due::Wake(token) => self.wake(member, token),
-            Due::Service => self.attend_library(member),
-            Due::Step(team, worker) => self.run_worker(team, worker),
-            Due::Demands(team) => self.meet_demands(team, member),
-            Due::Keep(team) => self.keep(team, member),
-            Due::Watch(team) => self.tick_detectors(team, member),
-            _ => self.member_tick(member),
+        match timer {
+            Timer::Connect => self.connect(member),
+            Timer::Wake(token) if self.plan.library.is_some() => self.wake_library(member, token),
+            Timer::Wake(token) => self.wake(member, token),
+            Timer::Service => self.poll_library_service(member),
+            Timer::Step(team, worker) => self.run_worker(team, worker),
+            Timer::ServeDeferred(team) => self.on_peer_timeout(team, member),
+            Timer::CheckpointClient(team) => self.poll_checkpoint_client(team, member),
+            Timer::FailureDetector(team) => self.tick_detectors(team, member),
+            _ => self.tick_station(member),
         }
     }
 
     /// The process that the event happens to: until when it is frozen, and how slow it is.
-    fn victim(&mut self, event: &Event) -> Option<(Time, &mut Pace)> {
+    fn target_process(&mut self, event: &Event) -> Option<(Time, &mut Slowdown)> {
         let lane = match *event {
             Event::Deliver(connection, side) | Event::Closed(connection, side) => {
-                self.network.parties(connection)?.at(side)
+                self.network.endpoints(connection)?.at(side)
             }
-            Event::Due(lane, ..) => lane,
+            Event::Timer(lane, ..) => lane,
             _ => return None,
         };
         match lane {
-            Lane::Leader => Some((self.server.frozen_until, &mut self.server.pace)),
+            Lane::Leader => Some((self.server.frozen_until, &mut self.server.slowdown)),
             Lane::Station(member) => {
                 let member = &mut self.members[member];
-                Some((member.frozen_until, &mut member.pace))
+                Some((member.frozen_until, &mut member.slowdown))
             }
-            Lane::Stranger => None,
+            Lane::RogueClient => None,
         }
     }
 
     /// When the process that the event happens to will notice it, if it is not now.
-    fn deferred(&mut self, now: Time, event: &Event) -> Option<Time> {
+    fn deferred_until(&mut self, now: Time, event: &Event) -> Option<Time> {
         if let Event::Deliver(connection, side) = *event
             && let Some(later) = self.network.held_until(now, connection, side)
         {
@@ -384,89 +399,98 @@ impl World {
         {
             return Some(later);
         }
-        let (frozen_until, pace) = self.victim(event)?;
-        let later = frozen_until.max(pace.busy_until());
+        let (frozen_until, slowdown) = self.target_process(event)?;
+        let later = frozen_until.max(slowdown.busy_until());
         (later > now).then_some(later)
     }
 
-    fn takes_time(&mut self, event: &Event) {
+    fn charge_slowdown(&mut self, event: &Event) {
         let now = self.now;
-        if let Some((_, pace)) = self.victim(event) {
-            pace.took(now);
+        if let Some((_, slowdown)) = self.target_process(event) {
+            slowdown.on_event(now);
         }
     }
 
     fn deliver(&mut self, connection: ConnectionId, side: Side) -> Result<(), Violation> {
-        let Some(parties) = self.network.parties(connection) else {
+        let Some(endpoints) = self.network.endpoints(connection) else {
             return Ok(());
         };
         let received = self.network.receive(connection, side);
         for (connection, side) in self.network.take_woken() {
-            let look = Event::Deliver(connection, side);
-            self.queue.push(self.now + GLANCE, look);
+            let poll = Event::Deliver(connection, side);
+            self.queue.push(self.now + SHM_POLL_DELAY, poll);
         }
         let Some((frame, bytes)) = received else {
             return self.leader_writable(connection);
         };
-        let to = parties.at(side);
-        self.tell(Kind::Delivered { frame, to }, format_args!(""));
-        match (side, parties) {
-            (_, Parties::Team(stations)) => {
+        let to = endpoints.at(side);
+        self.record(EntryKind::Delivered { frame, to }, format_args!(""));
+        match (side, endpoints) {
+            (_, Endpoints::Team(stations)) => {
                 let [from, to] = [side.other(), side].map(|side| stations[side as usize]);
-                return self.peer_hears(from, to, &bytes);
+                return self.on_peer_frame(from, to, &bytes);
             }
-            (Side::Server, Parties::Stranger) => {
-                return self.leader_hears_stranger(connection, &bytes);
+            (Side::Server, Endpoints::RogueClient) => {
+                return self.on_frame_from_rogue_client(connection, &bytes);
             }
-            (Side::Server, _) => return self.leader_receives(connection, &bytes),
-            (Side::Client, Parties::Session(member)) if self.plan.library.is_some() => {
-                self.library_hears(member, connection, Some(bytes))?;
+            (Side::Server, _) => return self.on_leader_frame(connection, &bytes),
+            (Side::Client, Endpoints::Session(member)) if self.plan.library.is_some() => {
+                self.on_library_input(member, connection, Some(bytes))?;
             }
-            (Side::Client, Parties::Session(member)) => {
-                self.member_receives(connection, member, &bytes)?;
+            (Side::Client, Endpoints::Session(member)) => {
+                self.on_station_frame(connection, member, &bytes)?;
             }
-            (Side::Client, Parties::Lines(member)) => {
-                self.keeper_hears(connection, member, &bytes)?;
+            (Side::Client, Endpoints::TeamCheckpoint(member)) => {
+                self.on_checkpoint_response(connection, member, &bytes)?;
             }
-            (Side::Client, Parties::Stranger) => self.stranger_receives(connection, &bytes)?,
+            (Side::Client, Endpoints::RogueClient) => {
+                self.on_rogue_client_frame(connection, &bytes)?
+            }
         }
         self.leader_writable(connection)
     }
 
-    fn closed(&mut self, connection: ConnectionId, side: Side) -> Result<(), Violation> {
-        let Some(parties) = self.network.parties(connection) else {
+    fn on_closed(&mut self, connection: ConnectionId, side: Side) -> Result<(), Violation> {
+        let Some(endpoints) = self.network.endpoints(connection) else {
             return Ok(());
         };
         if self.network.has_input(connection, side) {
             // It is about to look, or frozen until then.
-            let later = self.now + LOOK;
+            let later = self.now + CLOSE_RETRY_DELAY;
             self.queue.push(later, Event::Closed(connection, side));
             return Ok(());
         }
-        let Some(died) = self.network.closed(connection, side) else {
+        let Some(process_exited) = self.network.observe_close(connection, side) else {
             return Ok(());
         };
-        match (side, parties) {
-            (_, Parties::Team(stations)) if self.has_silent_faults() => {
+        match (side, endpoints) {
+            (_, Endpoints::Team(stations)) if self.has_silent_faults() => {
                 self.leave_team(stations[side as usize], "a link was closed")?;
             }
             // Whoever ends a team takes all of its connections away.
-            (_, Parties::Team(_)) => {}
-            (Side::Server, _) => self.tell_leader(leader::Event::Closed { connection, died })?,
-            (Side::Client, Parties::Session(member)) if self.plan.library.is_some() => {
-                self.library_hears(member, connection, None)?;
+            (_, Endpoints::Team(_)) => {}
+            (Side::Server, _) => self.dispatch_to_leader(leader::Event::Closed {
+                connection,
+                process_exited,
+            })?,
+            (Side::Client, Endpoints::Session(member)) if self.plan.library.is_some() => {
+                self.on_library_input(member, connection, None)?;
             }
-            (Side::Client, Parties::Session(member)) => self.member_closed(connection, member)?,
-            (Side::Client, Parties::Lines(member)) => self.keeper_closed(connection, member),
-            (Side::Client, Parties::Stranger) => self.strangers.forget(connection),
+            (Side::Client, Endpoints::Session(member)) => {
+                self.on_station_disconnected(connection, member)?
+            }
+            (Side::Client, Endpoints::TeamCheckpoint(member)) => {
+                self.on_checkpoint_connection_closed(connection, member)
+            }
+            (Side::Client, Endpoints::RogueClient) => self.rogue_clients.remove(connection),
         }
         Ok(())
     }
 
     /// From here on, everybody has duties.
-    pub(crate) fn begin_duties(&mut self) {
-        self.phase = Phase::Duties;
-        self.phase_ends = self.now + DUTIES_MAX;
+    pub(crate) fn begin_liveness_phase(&mut self) {
+        self.phase = Phase::Liveness;
+        self.phase_deadline = self.now + LIVENESS_TIMEOUT;
     }
 
     /// The members whose stations are not masked out.
@@ -478,47 +502,47 @@ impl World {
     }
 
     /// Moves on to the next phase when it is time; returns whether the last one is over.
-    fn phase_is_over(&mut self) -> Result<bool, Violation> {
+    fn advance_phase(&mut self) -> Result<bool, Violation> {
         match self.phase {
             Phase::Chaos => {}
-            Phase::Duties => {
-                let done: Vec<u32> = self.participants().map(|m| m.duties_done).collect();
-                if done.iter().all(|done| *done >= DUTIES) {
+            Phase::Liveness => {
+                let done: Vec<u32> = self.participants().map(|m| m.liveness_commits).collect();
+                if done.iter().all(|done| *done >= LIVENESS_COMMITS) {
                     self.note(format_args!("everybody has done its duty"));
-                    self.phase = Phase::Rest;
-                    self.phase_ends = self.now + REST;
+                    self.phase = Phase::Quiesce;
+                    self.phase_deadline = self.now + QUIESCE_TIME;
                 }
-                if self.now >= self.phase_ends {
-                    progress::duties(&done, DUTIES, DUTIES_MAX)?;
+                if self.now >= self.phase_deadline {
+                    progress::check_commits(&done, LIVENESS_COMMITS, LIVENESS_TIMEOUT)?;
                 }
             }
-            Phase::Rest => return Ok(self.now >= self.phase_ends),
+            Phase::Quiesce => return Ok(self.now >= self.phase_deadline),
         }
         Ok(false)
     }
 
     /// Everything has come to rest: all must see the same.
-    fn look_at_everybody(&mut self) -> Result<(), Violation> {
+    fn check_convergence(&mut self) -> Result<(), Violation> {
         let Some(process) = &self.server.process else {
-            return Err(progress::nobody_leads());
+            return Err(progress::no_leader());
         };
         let leader = process.leader();
         let pages = self.plan.leader.heap_bytes / PAGE_BYTES as u64;
         let heap = |page| process.page(page);
-        convergence::leader(&self.oracles.model, leader, &heap, pages)?;
+        convergence::check_leader(&self.oracles.model, leader, &heap, pages)?;
         process.compare_replica((0..pages as u32).map(PageNumber))?;
         let members = self.members.iter_mut().enumerate();
         for (index, member) in members.filter(|(index, _)| self.mask.has_station(*index)) {
             if let Some(library) = &member.library {
-                progress::has_seen_all(index, library.is_done)?;
+                progress::check_final_read(index, library.is_done)?;
                 continue;
             }
             let process = member.process.as_mut();
             let state = process.as_ref().map(|process| process.station.state());
-            let is_idle = process
-                .as_ref()
-                .is_some_and(|p| p.program.at == At::Idle && !p.station.awaits_durable());
-            progress::stands(index, state, is_idle)?;
+            let is_idle = process.as_ref().is_some_and(|p| {
+                p.program.run_state == ProgramState::Idle && !p.station.has_durable_request()
+            });
+            progress::check_idle(index, state, is_idle)?;
             let Some(process) = process else {
                 continue;
             };
@@ -526,7 +550,7 @@ impl World {
             let held = process.station.pages_held();
             process.station.abort(&mut process.memory);
             let snapshot = snapshot.unwrap_or_default();
-            convergence::station(leader, &heap, &process.memory, held, snapshot)?;
+            convergence::check_station(leader, &heap, &process.memory, held, snapshot)?;
         }
         Ok(())
     }

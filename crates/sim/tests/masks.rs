@@ -14,7 +14,7 @@ fn masked(seed: u64, mask: Mask) -> Report {
 }
 
 #[test]
-fn runs_with_parts_left_out_pass_and_repeat() {
+fn masked_runs_pass_and_are_deterministic() {
     for seed in 20..30 {
         let mask = Mask {
             stations: Some([0].into_iter().collect()),
@@ -24,55 +24,58 @@ fn runs_with_parts_left_out_pass_and_repeat() {
         let report = masked(seed, mask.clone());
         assert_eq!(report.failure, None, "--seed {seed}{mask}");
         assert_eq!(report.trace_hash, masked(seed, mask).trace_hash);
-        assert!(report.tally.faults <= report.strokes.div_ceil(3));
+        assert!(report.stats.faults <= report.fault_count.div_ceil(3));
     }
 }
 
 #[test]
-fn a_mask_that_leaves_nothing_out_changes_nothing() {
-    let whole = run(5, &Options::default());
+fn full_mask_does_not_change_the_run() {
+    let full = run(5, &Options::default());
     let mask = Mask {
-        stations: Some((0..whole.stations as u64).collect()),
-        faults: Some((0..whole.strokes).collect()),
-        until_event: Some(whole.tally.events),
+        stations: Some((0..full.stations as u64).collect()),
+        faults: Some((0..full.fault_count).collect()),
+        until_event: Some(full.stats.events),
     };
-    assert_eq!(masked(5, mask).trace_hash, whole.trace_hash);
+    assert_eq!(masked(5, mask).trace_hash, full.trace_hash);
 }
 
 #[test]
-fn faults_left_out_do_not_move_the_others() {
-    let wholes = (1..30).map(|seed| run(seed, &Options::default()));
-    let stormy: Vec<Report> = wholes.filter(|whole| whole.strokes > 30).take(3).collect();
-    assert_eq!(stormy.len(), 3, "of 30 seeds, so many have faults");
-    for whole in stormy {
-        let (even, odd): (Vec<u64>, Vec<u64>) = (0..whole.strokes).partition(|s| s % 2 == 0);
+fn masking_faults_does_not_affect_the_remaining_faults() {
+    let full_runs = (1..30).map(|seed| run(seed, &Options::default()));
+    let faulty: Vec<Report> = full_runs
+        .filter(|full| full.fault_count > 30)
+        .take(3)
+        .collect();
+    assert_eq!(faulty.len(), 3, "of 30 seeds, so many have faults");
+    for full in faulty {
+        let (even, odd): (Vec<u64>, Vec<u64>) = (0..full.fault_count).partition(|s| s % 2 == 0);
         let mut sum: BTreeMap<&str, u64> = BTreeMap::new();
         for half in [even, odd] {
             let mask = Mask {
                 faults: Some(half.into_iter().collect()),
                 ..Mask::default()
             };
-            for (kind, count) in masked(whole.seed, mask).tally.struck {
+            for (kind, count) in masked(full.seed, mask).stats.faults_by_kind {
                 *sum.entry(kind).or_default() += count;
             }
         }
-        assert_eq!(sum, whole.tally.struck, "seed {}", whole.seed);
+        assert_eq!(sum, full.stats.faults_by_kind, "seed {}", full.seed);
     }
 }
 
 /// Only a build with bugs to plant has a run that fails.
 #[cfg(debug_assertions)]
 #[test]
-fn a_shrunk_run_is_smaller_and_fails_alike() {
-    use plurix_sim::{Canary, shrink};
+fn shrunk_run_is_smaller_and_fails_the_same_way() {
+    use plurix_sim::{Mutant, shrink};
 
     let options = Options {
-        canary: Some(Canary::ForgetHolder),
+        mutant: Some(Mutant::ForgetHolder),
         ..Options::default()
     };
     let mut reports = (1..).map(|seed| run(seed, &options));
     let failed = reports
-        .find(|report| report.failure.is_some() && report.tally.events > 300)
+        .find(|report| report.failure.is_some() && report.stats.events > 300)
         .expect("seeds do not end");
     let (seed, before) = (failed.seed, failed.clone());
     let shrunk = shrink(failed, &options, &mut |progress| progress.runs < 60);
@@ -83,6 +86,6 @@ fn a_shrunk_run_is_smaller_and_fails_alike() {
     let again = run(seed, &again);
     assert_eq!(again.trace_hash, shrunk.trace_hash);
     let (one, other) = (before.failure.as_ref(), again.failure.as_ref());
-    assert!(one.is_some_and(|one| other.is_some_and(|other| one.resembles(other))));
+    assert!(one.is_some_and(|one| other.is_some_and(|other| one.is_same_bug(other))));
     assert_ne!(shrunk.mask, before.mask);
 }

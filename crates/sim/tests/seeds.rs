@@ -3,20 +3,20 @@
 //!
 //! What a seed does changes with every change of the plan, so a seed is a weak memory. The bugs that
 //! seeds have found so far are remembered by tests of the machines themselves:
-//! `crates/protocol/tests/engine.rs`, `team.rs` and `leader/stream.rs` have those of session, stream, cache and
+//! `crates/protocol/tests/leader_and_station.rs`, `team.rs` and `leader/update_stream.rs` have those of session, stream, cache and
 //! team, `crates/store/tests/crash.rs` that of the generation that was begun twice.
 
-use plurix_sim::oracle::{Attempt, Model, Moment, opacity, serializability};
-use plurix_sim::{Mark, Mask, Options, Report, Stage, Tally, run};
+use plurix_sim::oracle::{Attempt, CommitPoint, Model, opacity, serializability};
+use plurix_sim::{CoveragePoint, Mask, Options, Report, RunStats, Target, run};
 use plurix_wire::{
     CommitId, CommitNumber, CommitSequence, Generation, Incarnation, PageNumber, WriteSet,
 };
 
 const COMMITS: u64 = 100_000;
 
-fn passes(stage: Stage, seed: u64, mask: Mask) -> Report {
+fn passes(stage: Target, seed: u64, mask: Mask) -> Report {
     let options = Options {
-        stage,
+        target: stage,
         mask,
         ..Options::default()
     };
@@ -27,27 +27,30 @@ fn passes(stage: Stage, seed: u64, mask: Mask) -> Report {
 }
 
 #[test]
-fn a_hundred_clusters_pass() {
+fn cluster_seeds_pass() {
     for seed in 1000..1100 {
-        let report = passes(Stage::Cluster, seed, Mask::default());
-        assert!(report.tally.commits > 0);
+        let report = passes(Target::Cluster, seed, Mask::default());
+        assert!(report.stats.commits > 0);
     }
 }
 
 #[test]
-fn a_page_that_nobody_has_touched_stays_for_the_worker_that_has_waited_for_it() {
-    passes(Stage::Team, 52448, Mask::default());
+fn untouched_page_is_held_for_the_waiting_worker() {
+    passes(Target::Team, 52448, Mask::default());
 }
 
 #[test]
-fn many_teams_pass_and_reach_all_edges() {
-    let mut tally = Tally::default();
+fn team_seeds_pass_and_cover_all_edge_cases() {
+    let mut tally = RunStats::default();
     // As many as it takes to lose a line that a team went on from, which is seldom.
     for seed in 1000..4000 {
-        tally += &passes(Stage::Team, seed, Mask::default()).tally;
+        tally += &passes(Target::Team, seed, Mask::default()).stats;
     }
-    for mark in Mark::TEAM.iter().chain(&[Mark::CheckpointTaken]) {
-        assert!(tally.marks.contains_key(mark), "never: {}", mark.name());
+    for mark in CoveragePoint::TEAM
+        .iter()
+        .chain(&[CoveragePoint::CheckpointTaken])
+    {
+        assert!(tally.coverage.contains_key(mark), "never: {}", mark.name());
     }
     for fault in [
         "crash-station",
@@ -64,33 +67,33 @@ fn many_teams_pass_and_reach_all_edges() {
         "partition-peers",
         "partition-peers-one-way",
     ] {
-        assert!(tally.struck.contains_key(fault), "never: {fault}");
+        assert!(tally.faults_by_kind.contains_key(fault), "never: {fault}");
     }
 }
 
 #[test]
-fn page_servers_pass_and_reach_all_edges() {
-    let mut tally = Tally::default();
+fn replicated_server_seeds_pass_and_cover_all_edge_cases() {
+    let mut tally = RunStats::default();
     for seed in 1000..1300 {
-        tally += &passes(Stage::Servers, seed, Mask::default()).tally;
+        tally += &passes(Target::Servers, seed, Mask::default()).stats;
     }
-    for mark in Mark::SERVERS {
-        assert!(tally.marks.contains_key(mark), "never: {}", mark.name());
+    for mark in CoveragePoint::SERVERS {
+        assert!(tally.coverage.contains_key(mark), "never: {}", mark.name());
     }
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run() {
+fn same_seed_gives_the_same_run() {
     for (stage, seeds) in [
-        (Stage::Cluster, 3..8),
-        (Stage::Team, 1..20),
-        (Stage::Servers, 1..5),
+        (Target::Cluster, 3..8),
+        (Target::Team, 1..20),
+        (Target::Servers, 1..5),
     ] {
         let all = || {
             let reports = seeds
                 .clone()
                 .map(|seed| passes(stage, seed, Mask::default()));
-            let runs = reports.map(|it| (it.trace_hash, it.tally.events, it.virtual_ns));
+            let runs = reports.map(|it| (it.trace_hash, it.stats.events, it.virtual_ns));
             runs.collect::<Vec<_>>()
         };
         let runs = all();
@@ -100,14 +103,14 @@ fn the_same_seed_gives_the_same_run() {
 }
 
 #[test]
-fn teams_with_parts_left_out_pass() {
+fn masked_team_seeds_pass() {
     for seed in 1..60 {
         let mask = Mask {
             stations: Some([0, 2].into_iter().collect()),
             faults: Some((0..6).step_by(2).collect()),
             until_event: Some(20 * seed),
         };
-        passes(Stage::Team, seed, mask);
+        passes(Target::Team, seed, mask);
     }
 }
 
@@ -120,32 +123,32 @@ fn ten_thousand_commits_under_faults() {
     };
     let report = run(5, &options);
     assert_eq!(report.failure, None);
-    assert!(report.tally.commits >= COMMITS / 10);
-    assert!(report.tally.faults > 0);
+    assert!(report.stats.commits >= COMMITS / 10);
+    assert!(report.stats.faults > 0);
 }
 
 /// All of one register: each reads what the one before it wrote, and is judged when all are known.
 #[test]
-fn a_hundred_thousand_commits_after_the_fact() {
-    let at = |number| Moment::new(Generation(0), CommitNumber(number));
+fn oracles_check_a_hundred_thousand_commits_offline() {
+    let at = |number| CommitPoint::new(Generation(0), CommitNumber(number));
     let id = |number| CommitId::new(Incarnation(1), CommitSequence(number));
     let mut model = Model::default();
     for number in 1..=COMMITS {
-        let writes = WriteSet::of(PageNumber(0), 0, &number.to_le_bytes());
+        let writes = WriteSet::single(PageNumber(0), 0, &number.to_le_bytes());
         model.append(at(number), id(number), writes);
     }
     for number in 1..=COMMITS {
         let mut attempt = Attempt {
             at: at(number - 1),
-            answered_before: at(number - 1),
+            acknowledged_before: at(number - 1),
             id: Some(id(number)),
             ..Attempt::default()
         };
         let seen = (number - 1).to_le_bytes();
-        assert_eq!(opacity::read(&model, &attempt, 0..8, &seen), Ok(()));
+        assert_eq!(opacity::check_read(&model, &attempt, 0..8, &seen), Ok(()));
         attempt.reads.push(0..8);
-        attempt.own.extend((0..8).zip(number.to_le_bytes()));
-        let verdict = serializability::committed(&model, &attempt, at(number));
+        attempt.writes.extend((0..8).zip(number.to_le_bytes()));
+        let verdict = serializability::check_commit(&model, &attempt, at(number));
         assert_eq!(verdict, Ok(()));
     }
 }

@@ -5,30 +5,30 @@ use std::io;
 
 use plurix_wire::{Generation, Term};
 
+use crate::checkpoint_file::format as file_format;
 use crate::disk::{Directory, Disk, LockError, NewSegment};
 use crate::error::{InspectError, NewerVersion, OpenError};
 use crate::identity::{self, FORMAT_VERSION, Identity};
-use crate::image::format as image;
 use crate::options::Options;
-use crate::preamble::Fault;
-use crate::{ballot, segment};
+use crate::preamble::DecodeError;
+use crate::{hard_state, segment};
 
 /// A file that replaces another one, or becomes a segment, has this at the end of its name until
 /// it is on disk.
-pub(crate) const UNFINISHED: &str = ".new";
+pub(crate) const TEMP_SUFFIX: &str = ".new";
 /// Where a copy of another server's heap is made.
-pub(crate) const INCOMING: &str = "incoming";
+pub(crate) const INCOMING_DIR: &str = "incoming";
 /// The file in which backups record the timeline of the data directory.
 pub const TIMELINE_FILE: &str = "timeline";
 /// The file that is locked.
-pub(crate) const LOCK: &str = "lock";
+pub(crate) const LOCK_FILE: &str = "lock";
 
 /// Longer than an identity of any version.
 const IDENTITY_BYTES_MAX: u64 = 4096;
 
 /// The entries of the store's directory, none if it is yet to be made; refuses what is no store
 /// before anything is written there.
-pub(crate) fn entries(directory: &dyn Directory) -> Result<Vec<String>, OpenError> {
+pub(crate) fn checked_entries(directory: &dyn Directory) -> Result<Vec<String>, OpenError> {
     let path = directory.path("");
     let entries = directory.list("");
     let entries = entries.map_err(|error| match error.source.kind() {
@@ -39,19 +39,19 @@ pub(crate) fn entries(directory: &dyn Directory) -> Result<Vec<String>, OpenErro
         return Ok(entries);
     }
     let known = [
-        LOCK,
+        LOCK_FILE,
         segment::DIRECTORY,
-        image::DIRECTORY,
-        INCOMING,
+        file_format::DIRECTORY,
+        INCOMING_DIR,
         TIMELINE_FILE,
         // What outlives the heap of one of several page servers.
-        ballot::NAME,
+        hard_state::NAME,
         // One of several page servers listens there before it has a heap.
         "socket",
         "lost+found",
     ];
     let foreign = entries.iter().find(|entry| {
-        !known.contains(&entry.as_str()) && entry.strip_suffix(UNFINISHED) != Some(identity::NAME)
+        !known.contains(&entry.as_str()) && entry.strip_suffix(TEMP_SUFFIX) != Some(identity::NAME)
     });
     match foreign {
         Some(entry) => Err(OpenError::Foreign {
@@ -69,7 +69,7 @@ pub(crate) fn is_store(entries: &[String]) -> bool {
 
 /// Refuses a directory that is no store yet.
 pub(crate) fn check_existing(directory: &dyn Directory) -> Result<(), InspectError> {
-    match is_store(&entries(directory)?) {
+    match is_store(&checked_entries(directory)?) {
         true => Ok(()),
         false => Err(InspectError::NoStore {
             directory: directory.path(""),
@@ -85,20 +85,20 @@ pub(crate) fn lock(disk: &mut impl Disk) -> Result<(), OpenError> {
             directory: directory.path(""),
             pid,
         },
-        LockError::Io(source) => directory.failed("lock", "", source).into(),
+        LockError::Io(source) => directory.file_error("lock", "", source).into(),
     })
 }
 
-pub(crate) fn existing_identity(
+pub(crate) fn open_identity(
     directory: &dyn Directory,
     options: &Options,
 ) -> Result<Identity, OpenError> {
     let identity = read_identity(directory)?;
     if identity.heap_bytes != options.heap_bytes {
-        return Err(OpenError::HeapBytes {
+        return Err(OpenError::HeapSizeMismatch {
             directory: directory.path(""),
             existing: identity.heap_bytes,
-            asked: options.heap_bytes,
+            requested: options.heap_bytes,
         });
     }
     Ok(identity)
@@ -111,17 +111,22 @@ pub(crate) fn read_identity(directory: &dyn Directory) -> Result<Identity, OpenE
     if length > IDENTITY_BYTES_MAX {
         return Err(OpenError::IdentityDamaged {
             file,
-            what: "it is too long",
+            reason: "it is too long",
         });
     }
     let mut bytes = Vec::new();
     directory.read(identity::NAME, 0..0, &mut bytes)?;
     bytes.resize(length as usize, 0);
     Identity::decode(&bytes).map_err(|fault| match fault {
-        Fault::Damaged(what) => OpenError::IdentityDamaged { file, what },
-        Fault::Newer(found) => {
+        DecodeError::Damaged(reason) => OpenError::IdentityDamaged { file, reason },
+        DecodeError::NewerVersion(found) => {
             let known = FORMAT_VERSION;
-            NewerVersion { file, found, known }.into()
+            NewerVersion {
+                file,
+                found,
+                supported: known,
+            }
+            .into()
         }
     })
 }
@@ -149,12 +154,16 @@ pub(crate) fn create_identity(
 
 /// Removes segments and images whose creation a crash interrupted; returns how many whole segments
 /// there are.
-pub(crate) fn remove_unfinished(directory: &dyn Directory) -> Result<usize, OpenError> {
+pub(crate) fn remove_temp_files(directory: &dyn Directory) -> Result<usize, OpenError> {
     let segments = directory.list(segment::DIRECTORY)?;
-    let images = directory.list(image::DIRECTORY)?;
+    let checkpoint_files = directory.list(file_format::DIRECTORY)?;
     let files = segments.iter().map(|entry| (segment::DIRECTORY, entry));
-    let files = files.chain(images.iter().map(|entry| (image::DIRECTORY, entry)));
-    for (parent, entry) in files.filter(|(_, entry)| entry.ends_with(UNFINISHED)) {
+    let files = files.chain(
+        checkpoint_files
+            .iter()
+            .map(|entry| (file_format::DIRECTORY, entry)),
+    );
+    for (parent, entry) in files.filter(|(_, entry)| entry.ends_with(TEMP_SUFFIX)) {
         directory.remove(&format!("{parent}/{entry}"))?;
     }
     let indices = segments.iter().filter_map(|entry| segment::index_of(entry));
@@ -171,6 +180,6 @@ pub(crate) fn create_log(disk: &mut impl Disk, first: NewSegment) -> Result<(), 
             bytes,
             source,
         },
-        _ => directory.failed("create", &name, source).into(),
+        _ => directory.file_error("create", &name, source).into(),
     })
 }

@@ -24,12 +24,12 @@ pub trait Directory: Send + Sync {
     /// Length of a file in bytes.
     fn length(&self, name: &str) -> Result<u64, FileError>;
 
-    /// Replaces `into` by the file's bytes; zeros stand for those of `skip`, which are not read, and
+    /// Replaces `buffer` by the file's bytes; zeros stand for those of `skip`, which are not read, and
     /// zeros at the end may be left out.
-    fn read(&self, name: &str, skip: Range<u64>, into: &mut Vec<u8>) -> Result<(), FileError>;
+    fn read(&self, name: &str, skip: Range<u64>, buffer: &mut Vec<u8>) -> Result<(), FileError>;
 
-    /// Fills `into` with the bytes at `at` of a file that does not change any more.
-    fn read_at(&self, name: &str, at: u64, into: &mut [u8]) -> Result<(), FileError>;
+    /// Fills `buffer` with the bytes at `offset` of a file that does not change any more.
+    fn read_at(&self, name: &str, offset: u64, buffer: &mut [u8]) -> Result<(), FileError>;
 
     /// Replaces a small file, or creates it: after a crash it is the old one or the new one.
     ///
@@ -43,10 +43,10 @@ pub trait Directory: Send + Sync {
     /// The time since 1970, for people to read.
     fn now(&self) -> Duration;
 
-    /// `doing` something with the file `name` failed.
-    fn failed(&self, doing: &'static str, name: &str, source: io::Error) -> FileError {
+    /// `operation` something with the file `name` failed.
+    fn file_error(&self, operation: &'static str, name: &str, source: io::Error) -> FileError {
         FileError {
-            doing,
+            operation,
             path: self.path(name),
             source: Arc::new(source),
         }
@@ -64,12 +64,12 @@ pub trait Disk {
     /// Makes the directory if there is none and locks it until the disk is dropped.
     fn lock(&mut self) -> Result<(), LockError>;
 
-    /// Opens an existing segment of `bytes` bytes for appending at `at` and makes sure that all its
+    /// Opens an existing segment of `bytes` bytes for appending at `offset` and makes sure that all its
     /// blocks are allocated. `cold` says that no process wrote it since the kernel started.
-    fn open(&mut self, name: &str, bytes: u64, at: u64, cold: bool) -> io::Result<Self::File>;
+    fn open(&mut self, name: &str, bytes: u64, offset: u64, cold: bool) -> io::Result<Self::File>;
 
     /// Writes again what the kernel's cache has of a segment, and returns when it is on disk.
-    fn rewrite(&mut self, part: &Unsynced) -> io::Result<()>;
+    fn rewrite(&mut self, part: &UnsyncedRange) -> io::Result<()>;
 
     /// Bytes that new files may take, if that is known.
     fn free_bytes(&self) -> Option<u64>;
@@ -88,7 +88,7 @@ pub trait Disk {
 
     /// Begins to bring on disk what is stored in `file` so far and in every retired segment, and to
     /// [write](Self::rewrite) the parts `earlier` again; returns at once. One at a time.
-    fn start_sync(&mut self, file: &Self::File, earlier: Vec<Unsynced>);
+    fn start_sync(&mut self, file: &Self::File, earlier: Vec<UnsyncedRange>);
 
     /// The outcome of the last [`start_sync`](Self::start_sync), once. A retired segment that
     /// could not be synced since is a failure, too.
@@ -99,10 +99,10 @@ pub trait Disk {
     fn finish_syncs(&mut self) -> io::Result<()>;
 
     /// Has `job` done in the background, after those that were started before it.
-    fn start(&mut self, job: Job);
+    fn start_job(&mut self, job: Job);
 
     /// Lets the background work go on, where it does not do so by itself.
-    fn advance(&mut self);
+    fn poll_jobs(&mut self);
 
     /// Waits until all background work is done.
     fn drain(&mut self);
@@ -127,16 +127,16 @@ pub trait Files {
     fn finish(&mut self) -> io::Result<()>;
 
     /// Removes the file begun, if there is one.
-    fn give_up(&mut self);
+    fn abort(&mut self);
 }
 
 /// One segment, written by stores that cannot fail: its blocks are allocated.
 pub trait SegmentFile {
-    /// Stores `bytes` at `at`; they survive the death of the process from then on.
-    fn write(&mut self, at: u64, bytes: &[u8]);
+    /// Stores `bytes` at `offset`; they survive the death of the process from then on.
+    fn write(&mut self, offset: u64, bytes: &[u8]);
 
     /// Stores `word`, little-endian, in one piece, after everything written before it.
-    fn publish(&mut self, at: u64, word: u64);
+    fn publish(&mut self, offset: u64, word: u64);
 
     /// Returns when everything stored is on disk.
     ///
@@ -149,7 +149,7 @@ pub trait SegmentFile {
 /// sync them is not enough: once a sync has failed, the kernel takes what it could not write for written,
 /// and the next one succeeds without it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unsynced {
+pub struct UnsyncedRange {
     /// The segment.
     pub name: String,
     /// Which of its bytes; those of its head are meant as well.
@@ -166,7 +166,7 @@ pub struct NewSegment {
     /// The bytes it begins with; the others are zero.
     pub header: Vec<u8>,
     /// Whether every block is written once, so that a later sync has no metadata to change.
-    pub written: bool,
+    pub zero_fill: bool,
 }
 
 /// Why a directory could not be locked.
@@ -185,7 +185,7 @@ pub enum LockError {
 }
 
 /// An outcome to be told twice.
-pub(crate) fn copied(outcome: &io::Result<()>) -> io::Result<()> {
+pub(crate) fn clone_result(outcome: &io::Result<()>) -> io::Result<()> {
     match outcome {
         Ok(()) => Ok(()),
         Err(error) => Err(io::Error::new(error.kind(), error.to_string())),

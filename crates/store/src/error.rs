@@ -10,10 +10,10 @@ use rustix::io::Errno;
 
 /// What the file system refused.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("cannot {doing} {}: {source}", path.display())]
+#[error("cannot {operation} {}: {source}", path.display())]
 pub struct FileError {
     /// What was tried.
-    pub doing: &'static str,
+    pub operation: &'static str,
     /// On which file.
     pub path: PathBuf,
     /// What the file system said.
@@ -23,7 +23,7 @@ pub struct FileError {
 /// A file that a newer Plurix wrote.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(
-    "{} has format version {found}, this program reads up to {known}; use a newer one",
+    "{} has format version {found}, this program reads up to {supported}; use a newer one",
     file.display()
 )]
 pub struct NewerVersion {
@@ -32,7 +32,7 @@ pub struct NewerVersion {
     /// The version it states.
     pub found: u32,
     /// The newest that is understood.
-    pub known: u32,
+    pub supported: u32,
 }
 
 /// Why a store could not be opened.
@@ -77,44 +77,44 @@ pub enum OpenError {
         file: PathBuf,
     },
     /// The file that says whose the log is cannot be trusted.
-    #[error("{} is damaged or foreign: {what}; restore it from a copy", file.display())]
+    #[error("{} is damaged or foreign: {reason}; restore it from a copy", file.display())]
     IdentityDamaged {
         /// The identity file.
         file: PathBuf,
         /// What is wrong.
-        what: &'static str,
+        reason: &'static str,
     },
     /// A newer Plurix wrote the store.
     #[error(transparent)]
     NewerVersion(#[from] NewerVersion),
     /// The file that names the checkpoints cannot be trusted.
-    #[error("{what}; restore it from a copy")]
+    #[error("{reason}; restore it from a copy")]
     ManifestDamaged {
         /// Which one, and what is wrong.
-        what: String,
+        reason: String,
     },
     /// The store's heap has another size.
     #[error(
-        "{} holds a heap of {existing} bytes, not of {asked}; ask for {existing}, or choose \
+        "{} holds a heap of {existing} bytes, not of {requested}; ask for {existing}, or choose \
          another directory", directory.display()
     )]
-    HeapBytes {
+    HeapSizeMismatch {
         /// The store's directory.
         directory: PathBuf,
         /// The size on disk.
         existing: u64,
         /// The size asked for.
-        asked: u64,
+        requested: u64,
     },
     /// The options contradict each other.
-    #[error("segment_bytes is {segment_bytes}, but must be a multiple of 4096 in {least}..={most}")]
-    SegmentBytes {
+    #[error("segment_bytes is {segment_bytes}, but must be a multiple of 4096 in {min}..={max}")]
+    InvalidSegmentSize {
         /// What was asked for.
         segment_bytes: u64,
         /// The least that holds the largest commit.
-        least: u64,
+        min: u64,
         /// The most a segment may have.
-        most: u64,
+        max: u64,
     },
     /// The first segment does not fit.
     #[error("{} has no room for a log segment of {bytes} bytes; free some, or choose another directory", directory.display())]
@@ -141,48 +141,50 @@ fn holder(pid: Option<u32>) -> String {
 pub enum ReplayError {
     /// Bytes that were promised are not there, or not those that were written.
     #[error(
-        "the log is damaged in {} at byte {at}, after commit {before}: {what}; nothing was loaded; \
+        "the log is damaged in {} at byte {offset}, after commit {last_commit}: {reason}; nothing was loaded; \
          restore the file from a copy", file.display()
     )]
     Damaged {
         /// The segment.
         file: PathBuf,
         /// Offset in it, in bytes.
-        at: u64,
+        offset: u64,
         /// The last whole commit before it.
-        before: CommitNumber,
+        last_commit: CommitNumber,
         /// What is wrong.
-        what: String,
+        reason: String,
     },
     /// A segment is not there.
-    #[error("the log lacks {}, after commit {before}; nothing was loaded; restore the file", file.display())]
+    #[error("the log lacks {}, after commit {last_commit}; nothing was loaded; restore the file", file.display())]
     Missing {
         /// The segment.
         file: PathBuf,
         /// The last commit before it, zero if it is not known.
-        before: CommitNumber,
+        last_commit: CommitNumber,
     },
     /// The log goes on with commits whose bytes stayed with the stations that wrote them. The heap can
-    /// [go back](crate::Store::go_back_whole) to the newest checkpoint.
-    #[error("what was committed after commit {before} was with stations alone")]
-    Kept {
+    /// [go back](crate::Store::roll_back_to_newest_usable) to the newest checkpoint.
+    #[error("what was committed after commit {last_commit} was with stations alone")]
+    RetainedCommit {
         /// The last commit before them.
-        before: CommitNumber,
+        last_commit: CommitNumber,
     },
     /// No checkpoint can be used, and the log does not reach back to the empty heap.
-    #[error("no checkpoint can be used: {why}; nothing was loaded; restore the files from a copy")]
+    #[error(
+        "no checkpoint can be used: {reason}; nothing was loaded; restore the files from a copy"
+    )]
     NoCheckpoint {
         /// What is wrong with each, the newest first.
-        why: String,
+        reason: String,
     },
     /// The heap went back to a checkpoint that cannot be used any more; what is older leads elsewhere.
     #[error(
-        "the checkpoint that the heap went back to cannot be used: {why}; nothing was loaded; restore \
+        "the checkpoint that the heap went back to cannot be used: {reason}; nothing was loaded; restore \
          the file from a copy, or go back to another checkpoint"
     )]
-    CutOff {
+    RollbackTargetUnusable {
         /// What is wrong with it, and with newer ones, the newest first.
-        why: String,
+        reason: String,
     },
     /// A segment has a length that it was not given.
     #[error(
@@ -202,22 +204,22 @@ pub enum ReplayError {
     NewerVersion(#[from] NewerVersion),
     /// The segment belongs elsewhere.
     #[error(
-        "{} is not the segment that its name says: {what}; nothing was loaded; put the right one \
+        "{} is not the segment that its name says: {reason}; nothing was loaded; put the right one \
          there", file.display()
     )]
     Foreign {
         /// The segment.
         file: PathBuf,
         /// How one can tell.
-        what: String,
+        reason: String,
     },
     /// The caller could not apply a whole record.
-    #[error("the record in {} at byte {at} cannot be applied: {source}", file.display())]
-    Refused {
+    #[error("the record in {} at byte {offset} cannot be applied: {source}", file.display())]
+    Apply {
         /// The segment.
         file: PathBuf,
         /// Offset of the record in it, in bytes.
-        at: u64,
+        offset: u64,
         /// What the caller said.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
@@ -234,11 +236,11 @@ impl ReplayError {
             Self::Damaged { .. }
             | Self::Missing { .. }
             | Self::NoCheckpoint { .. }
-            | Self::CutOff { .. }
+            | Self::RollbackTargetUnusable { .. }
             | Self::Length { .. }
             | Self::Foreign { .. } => true,
             Self::Io(error) => error.source.raw_os_error() == Some(Errno::IO.raw_os_error()),
-            Self::NewerVersion(_) | Self::Kept { .. } | Self::Refused { .. } => false,
+            Self::NewerVersion(_) | Self::RetainedCommit { .. } | Self::Apply { .. } => false,
         }
     }
 }
@@ -251,12 +253,12 @@ pub enum AppendError {
     #[error("the log takes no more records: {0}; restart the page server")]
     Failed(FileError),
     /// The reserve for control records is used up.
-    #[error("no room for a record of {bytes} bytes, {room} are left; free some disk space")]
-    NoRoom {
+    #[error("no room for a record of {bytes} bytes, {available} are left; free some disk space")]
+    NoSpace {
         /// Bytes wanted.
         bytes: u64,
         /// Bytes there are.
-        room: u64,
+        available: u64,
     },
     /// The identity file could not be replaced; the old one is still in force.
     #[error("the new term could not be recorded: {0}; free some disk space or repair the disk")]
@@ -266,7 +268,7 @@ pub enum AppendError {
 /// Why an image cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum ImageError {
+pub enum CheckpointFileError {
     /// The file is not there.
     #[error("{} is missing; restore it from a copy", file.display())]
     Missing {
@@ -274,14 +276,14 @@ pub enum ImageError {
         file: PathBuf,
     },
     /// Its bytes are not those that were written.
-    #[error("{} is damaged at byte {at}: {what}; restore it from a copy", file.display())]
+    #[error("{} is damaged at byte {offset}: {reason}; restore it from a copy", file.display())]
     Damaged {
         /// The image or manifest.
         file: PathBuf,
         /// Offset in it, in bytes.
-        at: u64,
+        offset: u64,
         /// What is wrong.
-        what: String,
+        reason: String,
     },
     /// A newer Plurix wrote it.
     #[error(transparent)]
@@ -296,9 +298,9 @@ pub enum ImageError {
 #[error("{source}")]
 pub struct UnreadablePage {
     /// The image.
-    pub image: CheckpointId,
+    pub file_id: CheckpointId,
     /// What is wrong with it.
-    pub source: ImageError,
+    pub source: CheckpointFileError,
 }
 
 /// Why a checkpoint could not be taken. The ones before it, and the log, are as they were.
@@ -316,16 +318,16 @@ pub enum CheckpointError {
     Io(FileError),
     /// A page of an earlier image that is needed is damaged.
     #[error(transparent)]
-    Image(#[from] ImageError),
+    File(#[from] CheckpointFileError),
     /// The log cannot be folded, for it does not say what was written.
-    #[error("the log is damaged in {} at byte {at}: {what}; restart the page server", file.display())]
-    Fold {
+    #[error("the log is damaged in {} at byte {offset}: {reason}; restart the page server", file.display())]
+    DamagedLog {
         /// The segment.
         file: PathBuf,
         /// Offset in it, in bytes.
-        at: u64,
+        offset: u64,
         /// What is wrong.
-        what: String,
+        reason: String,
     },
 }
 
@@ -358,14 +360,14 @@ fn ids(ids: &[CheckpointId]) -> String {
 pub enum RestoreError {
     /// There is no such checkpoint.
     #[error(transparent)]
-    NoSuch(#[from] NoSuchCheckpoint),
+    NotFound(#[from] NoSuchCheckpoint),
     /// It is not what was written.
     #[error("checkpoint {} cannot be used: {source}; choose another one", id.0)]
     Unusable {
         /// The checkpoint.
         id: CheckpointId,
         /// What is wrong.
-        source: ImageError,
+        source: CheckpointFileError,
     },
     /// What it takes could not be written.
     #[error(transparent)]
@@ -392,7 +394,7 @@ pub enum InspectError {
     Open(#[from] OpenError),
     /// There is no such checkpoint.
     #[error(transparent)]
-    NoSuch(#[from] NoSuchCheckpoint),
+    NotFound(#[from] NoSuchCheckpoint),
     /// The page server has removed it meanwhile, since there were newer ones.
     #[error(
         "checkpoint {} was removed by the page server meanwhile; take a newer one, or raise its --keep",
@@ -408,7 +410,7 @@ pub enum InspectError {
         /// The checkpoint.
         id: CheckpointId,
         /// What is wrong.
-        source: ImageError,
+        source: CheckpointFileError,
     },
     /// What was to be written could not be.
     #[error(transparent)]
@@ -433,7 +435,7 @@ pub enum InspectError {
 pub enum ImportError {
     /// The file is not what was exported.
     #[error(transparent)]
-    File(#[from] ImageError),
+    File(#[from] CheckpointFileError),
     /// The directory holds something.
     #[error("{} holds {entry:?} already; choose an empty directory, or one that can be made", directory.display())]
     NotEmpty {

@@ -1,7 +1,7 @@
 //! How numbers and ids stand in the files of a store: little-endian and one behind the other, each with a fixed
 //! length. [`layout!`] says once, for writing and for reading, how a struct stands there.
 
-use plurix_wire::record::Stamp;
+use plurix_wire::wal_record::Stamp;
 use plurix_wire::{CheckpointId, ClusterId, CommitNumber, Generation, PageNumber, Term};
 
 /// What has a fixed length in a file.
@@ -106,7 +106,9 @@ pub(crate) fn zeros<const N: usize>(input: &mut &[u8]) -> Option<()> {
     (<[u8; N]>::take(input)? == [0; N]).then_some(())
 }
 
-/// The `N` bytes at `at`, which the caller knows to be there.
-pub(crate) fn array<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
-    bytes[at..at + N].try_into().expect("a slice of N bytes")
+/// The `N` bytes at `offset`, which the caller knows to be there.
+pub(crate) fn array<const N: usize>(bytes: &[u8], offset: usize) -> [u8; N] {
+    bytes[offset..offset + N]
+        .try_into()
+        .expect("a slice of N bytes")
 }

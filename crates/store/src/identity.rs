@@ -9,11 +9,11 @@
 //! +----------+---------+---------+------------+--------+------+---------+------------+------+------+
 //! ```
 
-use plurix_wire::record::Stamp;
+use plurix_wire::wal_record::Stamp;
 use plurix_wire::{ClusterId, Durability, Generation, Term};
 
 use crate::fields::{Field, ids, layout};
-use crate::preamble::{self, Fault};
+use crate::preamble::{self, DecodeError};
 
 /// Version of identity and log that this program writes; images and manifests have one of their own. Since
 /// version 2 the pages of recovery lines are in the log, and since version 3 who the page servers are.
@@ -52,7 +52,7 @@ pub(crate) struct Identity {
 
 impl Identity {
     /// Whether there was a leadership that may have answered commits.
-    pub(crate) fn was_led(&self) -> bool {
+    pub(crate) fn had_leader(&self) -> bool {
         self.term != Term(0) && self.boot != BootId::NONE
     }
 
@@ -60,11 +60,11 @@ impl Identity {
         preamble::encode(MAGIC, FORMAT_VERSION, self, BYTES)
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Fault> {
-        let other = "it does not begin with PLURIXID";
-        let identity: Self = preamble::decode(bytes, MAGIC, FORMAT_VERSION, other)?;
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let bad_magic = "it does not begin with PLURIXID";
+        let identity: Self = preamble::decode(bytes, MAGIC, FORMAT_VERSION, bad_magic)?;
         if bytes.len() != BYTES {
-            return Err(Fault::Damaged("its length does not fit its version"));
+            return Err(DecodeError::Damaged("its length does not fit its version"));
         }
         let stamp = Stamp {
             generation: identity.generation,
@@ -74,7 +74,7 @@ impl Identity {
         let has_successor = stamp.has_successor();
         has_successor
             .then_some(identity)
-            .ok_or(Fault::Damaged("its term or generation is impossible"))
+            .ok_or(DecodeError::Damaged("its term or generation is impossible"))
     }
 }
 
@@ -122,19 +122,19 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read() {
+    fn round_trips() {
         assert_eq!(Identity::decode(&sample().encode()), Ok(sample()));
     }
 
     #[test]
-    fn flips_versions_and_truncations_are_noticed() {
+    fn detects_bit_flips_newer_versions_and_truncation() {
         let bytes = sample().encode();
-        testing::flips_and_versions_are_noticed(&bytes, Identity::decode);
-        testing::truncations_are_noticed(&bytes, Identity::decode);
+        testing::assert_detects_flips_and_versions(&bytes, Identity::decode);
+        testing::assert_detects_truncation(&bytes, Identity::decode);
     }
 
     #[test]
-    fn a_term_or_generation_that_nothing_can_follow_is_damage() {
+    fn rejects_term_or_generation_without_successor() {
         let term = Term(u64::from(u32::MAX));
         let generation = Generation(u32::MAX);
         for impossible in [
@@ -145,16 +145,19 @@ mod tests {
             },
         ] {
             let decoded = Identity::decode(&impossible.encode());
-            assert!(matches!(decoded, Err(Fault::Damaged(_))), "{decoded:?}");
+            assert!(
+                matches!(decoded, Err(DecodeError::Damaged(_))),
+                "{decoded:?}"
+            );
         }
     }
 
     #[test]
-    fn a_newer_version_may_be_longer() {
+    fn newer_version_may_be_longer() {
         let mut bytes = sample().encode();
         bytes[8] = 9;
         bytes.extend_from_slice(&[1; 40]);
         preamble::write_checksum(&mut bytes);
-        assert_eq!(Identity::decode(&bytes), Err(Fault::Newer(9)));
+        assert_eq!(Identity::decode(&bytes), Err(DecodeError::NewerVersion(9)));
     }
 }

@@ -20,51 +20,54 @@
 //! every commit that the last successful [`Store::sync`] reported; anything else is an error that
 //! names file and byte.
 
-mod ballot;
-mod chain;
 mod checkpoint;
+mod checkpoint_file;
 mod directory;
 mod disk;
 mod error;
 mod fields;
-mod frontier;
+mod hard_state;
 mod identity;
-mod image;
 mod inspect;
-mod log;
 mod manifest;
 mod options;
 mod preamble;
 mod real;
+mod record_order;
 mod repair;
 mod replay;
 mod segment;
 pub mod simulated;
 mod store;
+mod sync_frontier;
 mod transfer;
+mod wal;
 
-pub use checkpoint::{Base, CollectedPage, Cut, PassedOver, Pruned, StoredPages, prune};
+pub use checkpoint::{
+    CheckpointRequest, CollectedPage, Pruned, RecoveryBase, Skipped, StoredPages, prune,
+};
+pub use checkpoint_file::{CHECKPOINT_FILE_VERSION, Codec};
 pub use directory::TIMELINE_FILE;
-pub use disk::{Directory, Disk, Files, Job, LockError, NewSegment, SegmentFile, Unsynced};
+pub use disk::{Directory, Disk, Files, Job, LockError, NewSegment, SegmentFile, UnsyncedRange};
 pub use error::{
-    AppendError, CheckpointError, FileError, ImageError, ImportError, InspectError, NewerVersion,
-    NoSuchCheckpoint, OpenError, ReplayError, RestoreError, UnreadablePage,
+    AppendError, CheckpointError, CheckpointFileError, FileError, ImportError, InspectError,
+    NewerVersion, NoSuchCheckpoint, OpenError, ReplayError, RestoreError, UnreadablePage,
 };
 pub use identity::{BootId, FORMAT_VERSION};
-pub use image::{Codec, IMAGE_VERSION};
 pub use inspect::{
-    Difference, ImageFile, ImageState, ImageVerdict, Inspection, PageDifference, Progress, Snapshot,
+    CheckpointDiff, CheckpointFileInfo, FileState, FileVerification, Inspector, PageDiff, Progress,
+    Snapshot,
 };
-pub use log::Space;
 pub use manifest::{Checkpoint, Origin};
 pub use options::Options;
 pub use real::{
-    Confirmed, MappedSegment, RealDisk, WitnessStore, adopt, boot_id, cast_doubt, incoming,
-    remove_heap,
+    MappedSegment, RealDisk, WitnessState, WitnessStore, boot_id, install_snapshot,
+    mark_recovering, prepare_incoming_dir, remove_heap,
 };
-pub use replay::{Recovered, Torn};
-pub use store::{Outlook, Pressure, Store};
+pub use replay::{Recovered, TornTail};
+pub use store::{CheckpointEstimate, DiskPressure, Store};
 pub use transfer::{
-    Description, ExportOptions, Exported, ImageCopy, ImportOptions, Imported, copy_heap, import,
-    import_copies,
+    CheckpointDescriptor, CheckpointFileRef, ExportOptions, Exported, ImportOptions, Imported,
+    import, import_files, import_replica,
 };
+pub use wal::LogSpace;

@@ -4,16 +4,16 @@
 //! There are two files, written in turn; the one with the higher sequence counts. If it is damaged,
 //! the other still names the checkpoint before, and what that needs is kept.
 
-use plurix_wire::canary::{self, Canary};
 use plurix_wire::message::CheckpointStatus;
-use plurix_wire::record::{ALIGN, Stamp};
+use plurix_wire::mutant::{self, Mutant};
+use plurix_wire::wal_record::{ALIGN, Stamp};
 use plurix_wire::{CheckpointId, CheckpointStrategy, ClusterId};
 
+use crate::checkpoint_file::CHECKPOINT_FILE_VERSION;
 use crate::disk::Directory;
 use crate::error::{FileError, NoSuchCheckpoint};
 use crate::fields::{Field, layout, zeros};
-use crate::image::IMAGE_VERSION;
-use crate::preamble::{self, Fault, IMPOSSIBLE};
+use crate::preamble::{self, DecodeError, INVALID_CONTENTS};
 use crate::segment;
 
 /// The two files.
@@ -22,7 +22,7 @@ pub(crate) const NAMES: [&str; 2] = ["manifest.0", "manifest.1"];
 pub(crate) const BYTES_MAX: u64 = 64 << 20;
 
 const MAGIC: &[u8; 8] = b"PLURIXMF";
-const HEAD_BYTES: usize = 64;
+const HEADER_BYTES: usize = 64;
 
 /// How a checkpoint came to be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,7 +62,7 @@ impl Origin {
     }
 
     /// Whether the log behind it is a new one, which no older checkpoint leads to.
-    pub(crate) fn begins_log(self) -> bool {
+    pub(crate) fn starts_new_log(self) -> bool {
         matches!(self, Self::Restored | Self::Imported)
     }
 }
@@ -70,57 +70,57 @@ impl Origin {
 /// Its place among all of them.
 impl Field for Origin {
     fn put(&self, out: &mut Vec<u8>) {
-        let place = Self::ALL.iter().position(|origin| origin == self);
-        out.push(place.expect("all of them are there") as u8);
+        let index = Self::ALL.iter().position(|origin| origin == self);
+        out.push(index.expect("all of them are there") as u8);
     }
 
     fn take(input: &mut &[u8]) -> Option<Self> {
-        let [place]: [u8; 1] = Field::take(input)?;
-        Self::ALL.get(usize::from(place)).copied()
+        let [index]: [u8; 1] = Field::take(input)?;
+        Self::ALL.get(usize::from(index)).copied()
     }
 }
 
 /// A place between two records of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub(crate) struct Position {
+pub(crate) struct LogPosition {
     /// The segment; zero if the log does not lead on from here.
     pub(crate) segment: u64,
     /// Where the next record stands, or would.
-    pub(crate) at: u64,
+    pub(crate) offset: u64,
     /// Where the record before stands; zero if there is none in this segment.
-    pub(crate) last_at: u64,
+    pub(crate) last_offset: u64,
 }
 
-layout!(Position {
+layout!(LogPosition {
     segment,
-    at,
-    last_at
+    offset,
+    last_offset
 });
 
-impl Position {
+impl LogPosition {
     /// Before the first record of a segment.
-    pub(crate) fn beginning(segment: u64) -> Self {
+    pub(crate) fn segment_start(segment: u64) -> Self {
         Self {
             segment,
-            at: segment::HEAD_BYTES as u64,
-            last_at: 0,
+            offset: segment::SEGMENT_HEADER_BYTES as u64,
+            last_offset: 0,
         }
     }
 
-    fn is_possible(self) -> bool {
-        let begin = segment::HEAD_BYTES as u64;
-        let is_aligned = [self.at, self.last_at]
+    fn is_valid(self) -> bool {
+        let begin = segment::SEGMENT_HEADER_BYTES as u64;
+        let is_aligned = [self.offset, self.last_offset]
             .iter()
-            .all(|at| at % ALIGN as u64 == 0);
-        let is_behind_last = match self.last_at {
-            0 => self.at == begin,
-            last_at => (begin..self.at).contains(&last_at),
+            .all(|offset| offset % ALIGN as u64 == 0);
+        let is_after_last = match self.last_offset {
+            0 => self.offset == begin,
+            last_offset => (begin..self.offset).contains(&last_offset),
         };
         self == Self::default()
             || (self.segment > 0
                 && is_aligned
-                && is_behind_last
-                && self.at <= segment::SEGMENT_BYTES_MAX)
+                && is_after_last
+                && self.offset <= segment::SEGMENT_BYTES_MAX)
     }
 }
 
@@ -130,27 +130,27 @@ pub struct Checkpoint {
     /// Its number, and that of the image written for it.
     pub id: CheckpointId,
     /// The stamp of the newest commit in it: the cut.
-    pub cut: Stamp,
+    pub stamp: Stamp,
     /// How it came to be.
     pub origin: Origin,
     /// When it was complete, in milliseconds since 1970.
     pub taken_at_ms: u64,
     /// From the cut to its completion, in microseconds.
-    pub took_us: u64,
+    pub duration_us: u64,
     /// Pages of the heap that it holds with the images before it.
     pub pages: u64,
     /// Pages written because they had changed.
     pub changed: u64,
     /// Pages written because the images that held them are being emptied.
-    pub carried: u64,
+    pub compacted: u64,
     /// Of the changed pages, so many per cent were not asked of stations that had kept them; nothing if none can keep any.
     pub snooped_percent: Option<u8>,
     /// Length of its image, in bytes.
     pub bytes: u64,
     /// The images that it is made of, ascending; the last is its own.
-    pub images: Vec<CheckpointId>,
+    pub files: Vec<CheckpointId>,
     /// Where the log goes on.
-    pub(crate) position: Position,
+    pub(crate) position: LogPosition,
 }
 
 impl Checkpoint {
@@ -159,25 +159,25 @@ impl Checkpoint {
     pub fn status(&self) -> CheckpointStatus {
         CheckpointStatus {
             id: self.id.0,
-            generation: self.cut.generation.0,
-            term: self.cut.term.0,
-            commit: self.cut.number.0,
+            generation: self.stamp.generation.0,
+            term: self.stamp.term.0,
+            commit: self.stamp.number.0,
             strategy: self.origin.name().to_owned(),
             taken_at_ms: self.taken_at_ms,
-            took_us: self.took_us,
+            duration_us: self.duration_us,
             pages: self.pages,
             changed: self.changed,
-            carried: self.carried,
+            compacted: self.compacted,
             snooped_percent: self.snooped_percent,
             bytes: self.bytes,
-            images: self.images.len() as u64,
+            files: self.files.len() as u64,
         }
     }
 }
 
 /// An image that a checkpoint is made of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ImageRecord {
+pub(crate) struct FileRecord {
     pub(crate) id: CheckpointId,
     /// Length of the file.
     pub(crate) bytes: u64,
@@ -188,19 +188,19 @@ pub(crate) struct ImageRecord {
     pub(crate) damaged: bool,
 }
 
-layout!(ImageRecord { id, footer_crc, bytes, entries, damaged [7] });
+layout!(FileRecord { id, footer_crc, bytes, entries, damaged [7] });
 
 /// What stands before the lists of a manifest.
-struct Head {
+struct Header {
     cluster: ClusterId,
     sequence: u64,
     newest_id: CheckpointId,
     /// How many there are.
     checkpoints: u32,
-    images: u32,
+    files: u32,
 }
 
-layout!(Head { cluster, sequence, newest_id [4], checkpoints, images });
+layout!(Header { cluster, sequence, newest_id [4], checkpoints, files });
 
 /// What a manifest says.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -213,13 +213,13 @@ pub(crate) struct Manifest {
     /// Ascending by number.
     pub(crate) checkpoints: Vec<Checkpoint>,
     /// Ascending by number; those that a checkpoint is made of.
-    pub(crate) images: Vec<ImageRecord>,
+    pub(crate) files: Vec<FileRecord>,
 }
 
 impl Manifest {
-    pub(crate) fn image(&self, id: CheckpointId) -> Option<&ImageRecord> {
-        let at = self.images.binary_search_by_key(&id, |image| image.id);
-        at.ok().map(|at| &self.images[at])
+    pub(crate) fn file(&self, id: CheckpointId) -> Option<&FileRecord> {
+        let index = self.files.binary_search_by_key(&id, |file| file.id);
+        index.ok().map(|index| &self.files[index])
     }
 
     /// The checkpoint `id`, or the newest.
@@ -239,35 +239,35 @@ impl Manifest {
     }
 
     /// Drops all checkpoints but the newest `count`, with what only they are made of.
-    pub(crate) fn keep(&mut self, count: usize) {
+    pub(crate) fn retain_newest(&mut self, count: usize) {
         let surplus = self.checkpoints.len().saturating_sub(count);
         self.checkpoints.drain(..surplus);
-        self.forget_unused_images();
+        self.drop_unused_files();
     }
 
     /// Drops the records of images that no checkpoint is made of.
-    pub(crate) fn forget_unused_images(&mut self) {
+    pub(crate) fn drop_unused_files(&mut self) {
         let checkpoints = &self.checkpoints;
-        self.images.retain(|image| {
+        self.files.retain(|file| {
             checkpoints
                 .iter()
-                .any(|checkpoint| checkpoint.images.contains(&image.id))
+                .any(|checkpoint| checkpoint.files.contains(&file.id))
         });
     }
 
     /// The first segment of the log that is needed: behind the second newest checkpoint, so that the
     /// newest may turn out to be damaged and nothing is lost. Where the heap went back, what is older
     /// leads elsewhere, and the log behind it tells what has not happened.
-    pub(crate) fn log_needed_from(&self) -> u64 {
+    pub(crate) fn first_needed_segment(&self) -> u64 {
         if let Some(newest) = self.checkpoints.last()
-            && newest.origin.begins_log()
+            && newest.origin.starts_new_log()
         {
             return newest.position.segment;
         }
         let mut newest = self.checkpoints.iter().rev();
-        let spared = usize::from(!canary::strikes(Canary::DropLogEarly));
+        let fallback = usize::from(!mutant::triggers(Mutant::DropLogEarly));
         newest
-            .nth(spared)
+            .nth(fallback)
             .map_or(0, |second| second.position.segment)
     }
 
@@ -279,49 +279,49 @@ impl Manifest {
     }
 
     /// Writes it into both files, so that no damage to one of them alone leads back to what was before.
-    pub(crate) fn write_twice(&mut self, directory: &dyn Directory) -> Result<(), FileError> {
+    pub(crate) fn write_both(&mut self, directory: &dyn Directory) -> Result<(), FileError> {
         self.write(directory)?;
         self.write(directory)
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let head = Head {
+        let header = Header {
             cluster: self.cluster,
             sequence: self.sequence,
             newest_id: self.newest_id,
             checkpoints: self.checkpoints.len() as u32,
-            images: self.images.len() as u32,
+            files: self.files.len() as u32,
         };
-        let mut out = preamble::encode(MAGIC, IMAGE_VERSION, &head, HEAD_BYTES);
-        self.images.iter().for_each(|image| image.put(&mut out));
+        let mut out = preamble::encode(MAGIC, CHECKPOINT_FILE_VERSION, &header, HEADER_BYTES);
+        self.files.iter().for_each(|file| file.put(&mut out));
         let checkpoints = self.checkpoints.iter();
         checkpoints.for_each(|checkpoint| checkpoint.put(&mut out));
         preamble::write_checksum(&mut out);
         out
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Fault> {
-        let other = "it does not begin with PLURIXMF";
-        let head: Head = preamble::decode(bytes, MAGIC, IMAGE_VERSION, other)?;
-        let mut input = bytes.get(HEAD_BYTES..).ok_or(IMPOSSIBLE)?;
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let bad_magic = "it does not begin with PLURIXMF";
+        let header: Header = preamble::decode(bytes, MAGIC, CHECKPOINT_FILE_VERSION, bad_magic)?;
+        let mut input = bytes.get(HEADER_BYTES..).ok_or(INVALID_CONTENTS)?;
         let manifest = Self {
-            cluster: head.cluster,
-            sequence: head.sequence,
-            newest_id: head.newest_id,
-            images: list(&mut input, head.images).ok_or(IMPOSSIBLE)?,
-            checkpoints: list(&mut input, head.checkpoints).ok_or(IMPOSSIBLE)?,
+            cluster: header.cluster,
+            sequence: header.sequence,
+            newest_id: header.newest_id,
+            files: take_list(&mut input, header.files).ok_or(INVALID_CONTENTS)?,
+            checkpoints: take_list(&mut input, header.checkpoints).ok_or(INVALID_CONTENTS)?,
         };
         match input.is_empty() && manifest.is_consistent() {
             true => Ok(manifest),
-            false => Err(IMPOSSIBLE),
+            false => Err(INVALID_CONTENTS),
         }
     }
 
     /// Whether numbers ascend and have successors, and every checkpoint is made of images that there
     /// are and leads on to a place that a segment can have.
     fn is_consistent(&self) -> bool {
-        let images = self.images.windows(2).all(|pair| pair[0].id < pair[1].id)
-            && self.images.first().is_none_or(|image| image.id.0 > 0);
+        let files_ascend = self.files.windows(2).all(|pair| pair[0].id < pair[1].id)
+            && self.files.first().is_none_or(|file| file.id.0 > 0);
         let has_successor = self.sequence < u64::MAX && self.newest_id.0 < u32::MAX;
         let checkpoints = self
             .checkpoints
@@ -331,63 +331,65 @@ impl Manifest {
             .checkpoints
             .last()
             .is_none_or(|last| last.id <= self.newest_id);
-        let parts = self.checkpoints.iter().all(|checkpoint| {
-            checkpoint.images.iter().all(|id| self.image(*id).is_some())
-                && checkpoint.images.windows(2).all(|pair| pair[0] < pair[1])
-                && checkpoint.images.last() == Some(&checkpoint.id)
-                && checkpoint.cut.has_successor()
-                && checkpoint.position.is_possible()
+        let checkpoints_are_valid = self.checkpoints.iter().all(|checkpoint| {
+            checkpoint.files.iter().all(|id| self.file(*id).is_some())
+                && checkpoint.files.windows(2).all(|pair| pair[0] < pair[1])
+                && checkpoint.files.last() == Some(&checkpoint.id)
+                && checkpoint.stamp.has_successor()
+                && checkpoint.position.is_valid()
         });
-        images && has_successor && checkpoints && newest && parts
+        files_ascend && has_successor && checkpoints && newest && checkpoints_are_valid
     }
 }
 
 /// So many of a kind.
-fn list<T: Field>(input: &mut &[u8], count: u32) -> Option<Vec<T>> {
+fn take_list<T: Field>(input: &mut &[u8], count: u32) -> Option<Vec<T>> {
     (0..count).map(|_| T::take(input)).collect()
 }
 
 impl Field for Checkpoint {
     fn put(&self, out: &mut Vec<u8>) {
         self.id.put(out);
-        self.cut.generation.put(out);
-        self.cut.term.put(out);
-        self.cut.number.put(out);
+        self.stamp.generation.put(out);
+        self.stamp.term.put(out);
+        self.stamp.number.put(out);
         self.position.put(out);
-        let counts = [self.pages, self.changed, self.carried, self.bytes];
-        let numbers = [self.taken_at_ms, self.took_us].into_iter().chain(counts);
+        let counts = [self.pages, self.changed, self.compacted, self.bytes];
+        let numbers = [self.taken_at_ms, self.duration_us]
+            .into_iter()
+            .chain(counts);
         numbers.for_each(|number| number.put(out));
         self.origin.put(out);
         [self.snooped_percent.map_or(0, |percent| percent + 1), 0, 0].put(out);
-        (self.images.len() as u32).put(out);
-        self.images.iter().for_each(|image| image.put(out));
+        (self.files.len() as u32).put(out);
+        self.files.iter().for_each(|file| file.put(out));
     }
 
     /// The order is that of the file.
     fn take(input: &mut &[u8]) -> Option<Self> {
         Some(Self {
             id: Field::take(input)?,
-            cut: Stamp {
+            stamp: Stamp {
                 generation: Field::take(input)?,
                 term: Field::take(input)?,
                 number: Field::take(input)?,
             },
             position: Field::take(input)?,
             taken_at_ms: Field::take(input)?,
-            took_us: Field::take(input)?,
+            duration_us: Field::take(input)?,
             pages: Field::take(input)?,
             changed: Field::take(input)?,
-            carried: Field::take(input)?,
+            compacted: Field::take(input)?,
             bytes: Field::take(input)?,
             origin: Field::take(input)?,
             snooped_percent: {
                 let [share]: [u8; 1] = Field::take(input)?;
                 share.checked_sub(1)
             },
-            images: {
+            files: {
                 zeros::<2>(input)?;
                 let count = Field::take(input)?;
-                list(input, count)?
+                take_list(input, count)?
             },
         })
     }
@@ -401,7 +403,7 @@ mod tests {
     use crate::preamble::testing;
 
     fn sample() -> Manifest {
-        let image = |id| ImageRecord {
+        let file = |id| FileRecord {
             id: CheckpointId(id),
             bytes: 4096 * u64::from(id),
             entries: 5,
@@ -410,20 +412,20 @@ mod tests {
         };
         let checkpoint = |id, origin| Checkpoint {
             id: CheckpointId(id),
-            cut: Stamp::new(Generation(1), Term(2), CommitNumber(100 * u64::from(id))),
+            stamp: Stamp::new(Generation(1), Term(2), CommitNumber(100 * u64::from(id))),
             origin,
             taken_at_ms: 1,
-            took_us: 2,
+            duration_us: 2,
             pages: 3,
             changed: 4,
-            carried: 5,
+            compacted: 5,
             snooped_percent: (id > 1).then_some(93),
             bytes: 6,
-            images: (1..=id).map(CheckpointId).collect(),
-            position: Position {
+            files: (1..=id).map(CheckpointId).collect(),
+            position: LogPosition {
                 segment: 7,
-                at: 256,
-                last_at: 200,
+                offset: 256,
+                last_offset: 200,
             },
         };
         Manifest {
@@ -434,53 +436,56 @@ mod tests {
                 checkpoint(2, Origin::Taken(CheckpointStrategy::Blocking)),
                 checkpoint(3, Origin::Taken(CheckpointStrategy::Log)),
             ],
-            images: (1..=3).map(image).collect(),
+            files: (1..=3).map(file).collect(),
         }
     }
 
     #[test]
-    fn what_was_written_is_read() {
+    fn round_trips() {
         for manifest in [sample(), Manifest::default()] {
             assert_eq!(Manifest::decode(&manifest.encode()), Ok(manifest));
         }
     }
 
     #[test]
-    fn flips_versions_and_truncations_are_noticed() {
+    fn detects_bit_flips_newer_versions_and_truncation() {
         let bytes = sample().encode();
-        testing::flips_and_versions_are_noticed(&bytes, Manifest::decode);
-        testing::truncations_are_noticed(&bytes, Manifest::decode);
+        testing::assert_detects_flips_and_versions(&bytes, Manifest::decode);
+        testing::assert_detects_truncation(&bytes, Manifest::decode);
     }
 
     #[test]
-    fn a_checkpoint_without_its_images_is_impossible() {
+    fn rejects_checkpoint_with_missing_file() {
         let mut manifest = sample();
-        manifest.images.remove(0);
+        manifest.files.remove(0);
         assert!(Manifest::decode(&manifest.encode()).is_err());
     }
 
     #[test]
-    fn numbers_and_places_that_cannot_be_are_impossible() {
-        let mut impossible = vec![sample(); 8];
-        impossible[0].images[0].id = CheckpointId(0);
-        impossible[1].sequence = u64::MAX;
-        impossible[2].newest_id = CheckpointId(u32::MAX);
-        for (manifest, (segment, at, last_at)) in impossible[3..].iter_mut().zip([
+    fn rejects_invalid_ids_and_positions() {
+        let mut invalid = vec![sample(); 8];
+        invalid[0].files[0].id = CheckpointId(0);
+        invalid[1].sequence = u64::MAX;
+        invalid[2].newest_id = CheckpointId(u32::MAX);
+        for (manifest, (segment, offset, last_offset)) in invalid[3..].iter_mut().zip([
             (7, 8, 0),
             (7, 256, 256),
             (7, u64::MAX - 7, 200),
             (7, 257, 200),
             (0, 256, 200),
         ]) {
-            manifest.checkpoints[1].position = Position {
+            manifest.checkpoints[1].position = LogPosition {
                 segment,
-                at,
-                last_at,
+                offset,
+                last_offset,
             };
         }
-        for manifest in impossible {
+        for manifest in invalid {
             let decoded = Manifest::decode(&manifest.encode());
-            assert!(matches!(decoded, Err(Fault::Damaged(_))), "{manifest:?}");
+            assert!(
+                matches!(decoded, Err(DecodeError::Damaged(_))),
+                "{manifest:?}"
+            );
         }
     }
 }

@@ -1,16 +1,16 @@
 //! How a store is opened: what its caller decides, and which decisions contradict each other.
 
 use plurix_wire::message::COMMIT_BYTES_MAX;
-use plurix_wire::record::RECORD_BYTES_MAX;
+use plurix_wire::wal_record::RECORD_BYTES_MAX;
 use plurix_wire::{ClusterId, Compression, Durability};
 
 use crate::error::OpenError;
 use crate::identity::BootId;
-use crate::log::{self, Shape};
 use crate::segment::SEGMENT_BYTES_MAX;
+use crate::wal::{self, SegmentConfig};
 
 /// The largest commit is allowed so many bytes at least.
-const COMMIT_BYTES_LEAST: u64 = 16 << 20;
+const COMMIT_LIMIT_MIN: u64 = 16 << 20;
 
 /// How to open a store.
 #[derive(Debug, Clone)]
@@ -28,7 +28,7 @@ pub struct Options {
     /// The kernel's boot id.
     pub boot: BootId,
     /// Checkpoints that are kept; two at least.
-    pub checkpoints_kept: usize,
+    pub keep_checkpoints: usize,
     /// How pages are stored in images.
     pub compression: Compression,
     /// There are several page servers. Together they know whether an answered commit is missing, and begin a
@@ -47,7 +47,7 @@ impl Options {
             heap_bytes,
             cluster,
             boot,
-            checkpoints_kept: 4,
+            keep_checkpoints: 4,
             compression: Compression::default(),
             is_replicated: false,
         }
@@ -56,11 +56,12 @@ impl Options {
     /// With new segments of this length. The largest commit has to fit into one of them; less than 16 MiB it is
     /// for nobody.
     #[must_use]
-    pub fn with_segments(mut self, bytes: u64) -> Self {
-        let beside = RECORD_BYTES_MAX as u64 - COMMIT_BYTES_MAX as u64 + log::BESIDE_RECORD_BYTES;
-        let fits = bytes.saturating_sub(beside);
+    pub fn with_segment_size(mut self, bytes: u64) -> Self {
+        let overhead =
+            RECORD_BYTES_MAX as u64 - COMMIT_BYTES_MAX as u64 + wal::SEGMENT_OVERHEAD_BYTES;
+        let fits = bytes.saturating_sub(overhead);
         self.segment_bytes = bytes;
-        self.commit_bytes_max = fits.clamp(COMMIT_BYTES_LEAST, COMMIT_BYTES_MAX as u64);
+        self.commit_bytes_max = fits.clamp(COMMIT_LIMIT_MIN, COMMIT_BYTES_MAX as u64);
         self
     }
 
@@ -70,22 +71,22 @@ impl Options {
 
     pub(crate) fn check(&self) -> Result<(), OpenError> {
         let segment_bytes = self.segment_bytes;
-        let (least, most) = (
-            log::segment_bytes_min(self.record_bytes_max()),
+        let (min, max) = (
+            wal::segment_bytes_min(self.record_bytes_max()),
             SEGMENT_BYTES_MAX,
         );
-        if segment_bytes.is_multiple_of(4096) && (least..=most).contains(&segment_bytes) {
+        if segment_bytes.is_multiple_of(4096) && (min..=max).contains(&segment_bytes) {
             return Ok(());
         }
-        Err(OpenError::SegmentBytes {
+        Err(OpenError::InvalidSegmentSize {
             segment_bytes,
-            least,
-            most,
+            min,
+            max,
         })
     }
 
-    pub(crate) fn shape(&self, cluster: ClusterId) -> Shape {
-        Shape {
+    pub(crate) fn segment_config(&self, cluster: ClusterId) -> SegmentConfig {
+        SegmentConfig {
             cluster,
             segment_bytes: self.segment_bytes,
             record_bytes_max: self.record_bytes_max(),

@@ -15,25 +15,26 @@
 use crate::fields::{Field, array};
 
 /// Where the checksum stands.
-const CRC_AT: usize = 12;
+const CRC_OFFSET: usize = 12;
 const BYTES: usize = 16;
 /// Of what nobody writes, though its checksum is right.
-pub(crate) const IMPOSSIBLE: Fault = Fault::Damaged("its contents are impossible");
+pub(crate) const INVALID_CONTENTS: DecodeError =
+    DecodeError::Damaged("its contents are impossible");
 
 /// Why bytes are not what they should be.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Fault {
+pub(crate) enum DecodeError {
     Damaged(&'static str),
-    Newer(u32),
+    NewerVersion(u32),
 }
 
-/// A preamble with `what` behind it, in so many `bytes`; the rest of them is zero.
-pub(crate) fn encode(magic: &[u8; 8], version: u32, what: &impl Field, bytes: usize) -> Vec<u8> {
+/// A preamble with `body` behind it, in so many `bytes`; the rest of them is zero.
+pub(crate) fn encode(magic: &[u8; 8], version: u32, body: &impl Field, bytes: usize) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes);
     magic.put(&mut out);
     version.put(&mut out);
     out.resize(BYTES, 0);
-    what.put(&mut out);
+    body.put(&mut out);
     out.resize(bytes, 0);
     write_checksum(&mut out);
     out
@@ -43,38 +44,43 @@ pub(crate) fn encode(magic: &[u8; 8], version: u32, what: &impl Field, bytes: us
 pub(crate) fn decode<T: Field>(
     bytes: &[u8],
     magic: &[u8; 8],
-    known: u32,
-    other: &'static str,
-) -> Result<T, Fault> {
-    check(bytes, magic, known, other)?;
-    T::take(&mut &bytes[BYTES..]).ok_or(IMPOSSIBLE)
+    max_version: u32,
+    bad_magic: &'static str,
+) -> Result<T, DecodeError> {
+    check(bytes, magic, max_version, bad_magic)?;
+    T::take(&mut &bytes[BYTES..]).ok_or(INVALID_CONTENTS)
 }
 
 /// Puts the checksum into bytes that are complete otherwise.
 pub(crate) fn write_checksum(bytes: &mut [u8]) {
     let crc = checksum(bytes);
-    bytes[CRC_AT..BYTES].copy_from_slice(&crc.to_le_bytes());
+    bytes[CRC_OFFSET..BYTES].copy_from_slice(&crc.to_le_bytes());
 }
 
 /// Checks magic, checksum and version, in the order in which they can be believed. Versions up to
-/// `known` are understood; bytes with another magic are what `other` says.
-fn check(bytes: &[u8], magic: &[u8; 8], known: u32, other: &'static str) -> Result<(), Fault> {
+/// `max_version` are understood; bytes with another magic are what `bad_magic` says.
+fn check(
+    bytes: &[u8],
+    magic: &[u8; 8],
+    max_version: u32,
+    bad_magic: &'static str,
+) -> Result<(), DecodeError> {
     if bytes.len() < BYTES || &bytes[..8] != magic {
-        return Err(Fault::Damaged(other));
+        return Err(DecodeError::Damaged(bad_magic));
     }
-    if array(bytes, CRC_AT) != checksum(bytes).to_le_bytes() {
-        return Err(Fault::Damaged("a checksum does not match"));
+    if array(bytes, CRC_OFFSET) != checksum(bytes).to_le_bytes() {
+        return Err(DecodeError::Damaged("a checksum does not match"));
     }
     match u32::from_le_bytes(array(bytes, 8)) {
-        0 => Err(Fault::Damaged("its version is zero")),
-        version if version > known => Err(Fault::Newer(version)),
+        0 => Err(DecodeError::Damaged("its version is zero")),
+        version if version > max_version => Err(DecodeError::NewerVersion(version)),
         _ => Ok(()),
     }
 }
 
 fn checksum(bytes: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&bytes[..CRC_AT]);
+    hasher.update(&bytes[..CRC_OFFSET]);
     hasher.update(&bytes[BYTES..]);
     hasher.finalize()
 }
@@ -84,34 +90,37 @@ fn checksum(bytes: &[u8]) -> u32 {
 pub(crate) mod testing {
     use std::fmt::Debug;
 
-    use super::{Fault, write_checksum};
+    use super::{DecodeError, write_checksum};
 
     /// Each flipped bit is damage, and each newer version is one.
-    pub(crate) fn flips_and_versions_are_noticed<T: Debug>(
+    pub(crate) fn assert_detects_flips_and_versions<T: Debug>(
         bytes: &[u8],
-        decode: impl Fn(&[u8]) -> Result<T, Fault>,
+        decode: impl Fn(&[u8]) -> Result<T, DecodeError>,
     ) {
         decode(bytes).expect("it is whole");
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.to_vec();
             flipped[bit / 8] ^= 1 << (bit % 8);
             let decoded = decode(&flipped);
-            assert!(matches!(decoded, Err(Fault::Damaged(_))), "bit {bit}");
+            assert!(matches!(decoded, Err(DecodeError::Damaged(_))), "bit {bit}");
         }
         let mut newer = bytes.to_vec();
         newer[8] = 9;
         write_checksum(&mut newer);
-        assert_eq!(decode(&newer).expect_err("unknown"), Fault::Newer(9));
+        assert_eq!(
+            decode(&newer).expect_err("unknown"),
+            DecodeError::NewerVersion(9)
+        );
     }
 
     /// Each beginning is damage.
-    pub(crate) fn truncations_are_noticed<T: Debug>(
+    pub(crate) fn assert_detects_truncation<T: Debug>(
         bytes: &[u8],
-        decode: impl Fn(&[u8]) -> Result<T, Fault>,
+        decode: impl Fn(&[u8]) -> Result<T, DecodeError>,
     ) {
         for length in 0..bytes.len() {
             let decoded = decode(&bytes[..length]);
-            assert!(matches!(decoded, Err(Fault::Damaged(_))), "{length}");
+            assert!(matches!(decoded, Err(DecodeError::Damaged(_))), "{length}");
         }
     }
 }

@@ -14,97 +14,105 @@ use plurix_wire::Term;
 
 use crate::disk::{Disk, SegmentFile};
 use crate::error::ReplayError;
-use crate::log::End;
-use crate::replay::{Stop, Torn, Walk};
-use crate::segment::{self, SEAL_AT, Seal};
+use crate::replay::{LogReader, Stop, TornTail};
+use crate::segment::{self, SEAL_OFFSET, Seal};
+use crate::wal::LogEnd;
 
 /// What the end of the log is known to be.
-pub(crate) struct Verdict {
-    pub(crate) torn: Option<Torn>,
+pub(crate) struct TailState {
+    pub(crate) torn: Option<TornTail>,
     pub(crate) ended_clean: bool,
 }
 
-/// Judges where `walk` stopped; `term` is the last leadership's.
-pub(crate) fn judge(
-    walk: &mut Walk<'_>,
+/// Judges where `reader` stopped; `term` is the last leadership's.
+pub(crate) fn classify_tail(
+    reader: &mut LogReader<'_>,
     stop: Stop,
     same_boot: bool,
     term: Term,
-) -> Result<Verdict, ReplayError> {
-    let ended_clean = walk.ended_clean(term);
-    let complete = same_boot || ended_clean;
-    if stop == Stop::Cut {
-        return Ok(Verdict {
+) -> Result<TailState, ReplayError> {
+    let ended_clean = reader.ended_clean(term);
+    let nothing_lost = same_boot || ended_clean;
+    if stop == Stop::Limit {
+        return Ok(TailState {
             torn: None,
             ended_clean: false,
         });
     }
-    let behind = match stop {
-        Stop::Fault {
+    let synced_beyond = match stop {
+        Stop::Damaged {
             index,
-            at,
-            ref what,
-        } if complete => {
-            return Err(walk.damaged(index, at as usize, what.as_str()));
+            offset,
+            ref reason,
+        } if nothing_lost => {
+            return Err(reader.damaged(index, offset as usize, reason.as_str()));
         }
-        _ => walk.survey()?,
+        _ => reader.scan_past_end()?,
     };
-    let (index, at, what) = match stop {
-        Stop::Fault { index, at, what } => (index, at, what),
-        Stop::End if behind.is_none() => {
-            return Ok(Verdict {
+    let (index, offset, reason) = match stop {
+        Stop::Damaged {
+            index,
+            offset,
+            reason,
+        } => (index, offset, reason),
+        Stop::End if synced_beyond.is_none() => {
+            return Ok(TailState {
                 torn: None,
                 ended_clean,
             });
         }
-        Stop::End | Stop::Cut => (
-            walk.end.index,
-            walk.end.at,
+        Stop::End | Stop::Limit => (
+            reader.end.index,
+            reader.end.offset,
             "nothing is there, but the log goes on behind".into(),
         ),
     };
-    if let Some(synced) = behind.filter(|&synced| synced > walk.end.last.number) {
-        let what = format!("{what}; commits up to {synced} were on disk");
-        return Err(walk.damaged(index, at as usize, what));
+    if let Some(synced) = synced_beyond.filter(|&synced| synced > reader.end.last.number) {
+        let reason = format!("{reason}; commits up to {synced} were on disk");
+        return Err(reader.damaged(index, offset as usize, reason));
     }
-    if complete {
-        return Err(walk.damaged(index, at as usize, what));
+    if nothing_lost {
+        return Err(reader.damaged(index, offset as usize, reason));
     }
-    let file = walk.directory.path(&segment::name(index));
-    Ok(Verdict {
-        torn: Some(Torn { file, at, what }),
+    let file = reader.directory.path(&segment::name(index));
+    Ok(TailState {
+        torn: Some(TornTail {
+            file,
+            offset,
+            reason,
+        }),
         ended_clean,
     })
 }
 
 /// Clears what stands behind the end, where the last segment has the bytes `segment`, removes later segments
-/// up to the `newest` one, and returns the last one, open. If the log `is_cut`, there are whole records behind.
+/// up to the `newest` one, and returns the last one, open. If the log `hit_limit`, there are whole records behind.
 ///
-/// The order bears a crash at any moment: once the last segment ends at `at` and is not sealed, the
+/// The order bears a crash at any moment: once the last segment ends at `offset` and is not sealed, the
 /// segments behind it say nothing, and they go from the newest down, so that none is ever missing
 /// between two others.
-pub(crate) fn cut<D: Disk>(
+pub(crate) fn truncate<D: Disk>(
     disk: &mut D,
-    end: &End,
+    end: &LogEnd,
     segment: &[u8],
     newest: u64,
     same_boot: bool,
-    is_cut: bool,
+    hit_limit: bool,
 ) -> Result<D::File, ReplayError> {
     let (directory, name) = (disk.directory(), segment::name(end.index));
-    let failed = |doing, error| directory.failed(doing, &name, error);
+    let failed = |operation, error| directory.file_error(operation, &name, error);
     let sealed = segment::seal(segment, end.index) != Seal::Open;
-    let opened = disk.open(&name, end.bytes, end.at, !same_boot);
+    let opened = disk.open(&name, end.bytes, end.offset, !same_boot);
     let mut file = opened.map_err(|error| failed("open", error))?;
-    let mut changed = clear(&mut file, segment, end.at as usize);
+    let mut changed = zero_tail(&mut file, segment, end.offset as usize);
     // An earlier recovery may have unsealed it, and failed to bring that on disk.
     if sealed || (!same_boot && newest > end.index) {
-        file.publish(SEAL_AT as u64, 0);
+        file.publish(SEAL_OFFSET as u64, 0);
         changed = true;
     }
     // On the same boot only a record that was never completed is cleared, and its remains cannot
     // be taken for a whole one; otherwise they may hold whole records of old.
-    if changed && (!same_boot || newest > end.index || is_cut) {
+    if changed && (!same_boot || newest > end.index || hit_limit) {
         file.sync().map_err(|error| failed("sync", error))?;
     }
     for index in (end.index + 1..=newest).rev() {
@@ -114,19 +122,21 @@ pub(crate) fn cut<D: Disk>(
 }
 
 /// Clears the blocks behind `from` that are not zero; returns whether there were any.
-fn clear(file: &mut impl SegmentFile, segment: &[u8], from: usize) -> bool {
+fn zero_tail(file: &mut impl SegmentFile, segment: &[u8], from: usize) -> bool {
     const BLOCK_BYTES: usize = 4096;
     const ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
     let mut changed = false;
-    let mut at = from;
-    while at < segment.len() {
-        let end = (at + 1).next_multiple_of(BLOCK_BYTES).min(segment.len());
-        let length = end - at;
-        if segment[at..end] != ZEROS[..length] {
-            file.write(at as u64, &ZEROS[..length]);
+    let mut offset = from;
+    while offset < segment.len() {
+        let end = (offset + 1)
+            .next_multiple_of(BLOCK_BYTES)
+            .min(segment.len());
+        let length = end - offset;
+        if segment[offset..end] != ZEROS[..length] {
+            file.write(offset as u64, &ZEROS[..length]);
             changed = true;
         }
-        at = end;
+        offset = end;
     }
     changed
 }

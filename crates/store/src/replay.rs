@@ -5,22 +5,23 @@ use std::path::PathBuf;
 use std::{fmt, mem};
 
 use bytes::Bytes;
-use plurix_wire::record::{self, Body, Found, HEADER_BYTES, Record, Stamp};
+use plurix_wire::wal_record::{self, Body, Decoded, HEADER_BYTES, Record, Stamp};
 use plurix_wire::{ClusterId, CommitNumber, Generation, Term};
 
-use crate::chain;
-use crate::checkpoint::Base;
+use crate::checkpoint::RecoveryBase;
 use crate::disk::Directory;
 use crate::error::{NewerVersion, ReplayError};
 use crate::fields::array;
-use crate::frontier::Frontier;
 use crate::identity::FORMAT_VERSION;
-use crate::log::End;
-use crate::manifest::Position;
-use crate::preamble::Fault;
+use crate::manifest::LogPosition;
+use crate::preamble::DecodeError;
+use crate::record_order;
 use crate::segment::{
-    self, BEGINNING_AT, Beginning, Fixed, HEAD_BYTES, SEAL_AT, SEGMENT_BYTES_MAX, Seal,
+    self, SEAL_OFFSET, SEGMENT_BYTES_MAX, SEGMENT_HEADER_BYTES, START_MARKER_OFFSET, Seal,
+    StartMarker, StaticHeader,
 };
+use crate::sync_frontier::SyncFrontier;
+use crate::wal::LogEnd;
 
 /// What a replay found.
 #[derive(Debug)]
@@ -36,7 +37,7 @@ pub struct Recovered {
     /// Whether the last leadership ran on this boot, so that the kernel lost nothing of the log.
     pub same_boot: bool,
     /// What a power cut left unfinished, never promised, and was cut off.
-    pub torn: Option<Torn>,
+    pub torn: Option<TornTail>,
     /// The generation that must begin before the next commit, because answered commits may be
     /// missing: their numbers must not be given a second meaning.
     pub new_generation: Option<Generation>,
@@ -44,21 +45,25 @@ pub struct Recovered {
 
 /// The end of a log that a power cut tore.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Torn {
+pub struct TornTail {
     /// The segment.
     pub file: PathBuf,
     /// Offset of the first byte that was not whole.
-    pub at: u64,
+    pub offset: u64,
     /// What is wrong there.
-    pub what: String,
+    pub reason: String,
 }
 
-impl fmt::Display for Torn {
+impl fmt::Display for TornTail {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { file, at, what } = self;
+        let Self {
+            file,
+            offset,
+            reason,
+        } = self;
         write!(
             f,
-            "the log was cut off in {} at byte {at}: {what}",
+            "the log was cut off in {} at byte {offset}: {reason}",
             file.display()
         )
     }
@@ -70,45 +75,51 @@ pub(crate) enum Stop {
     /// Nothing was completed at the end reached.
     End,
     /// There are as many records as there shall be.
-    Cut,
+    Limit,
     /// Something is there, and it is not what was written.
-    Fault { index: u64, at: u64, what: String },
+    Damaged {
+        index: u64,
+        offset: u64,
+        reason: String,
+    },
 }
 
 /// A reading of the log, and how far it came.
-pub(crate) struct Walk<'a> {
+pub(crate) struct LogReader<'a> {
     pub(crate) directory: &'a dyn Directory,
     cluster: ClusterId,
     /// The segments there are; they follow each other.
     pub(crate) first: u64,
     pub(crate) newest: u64,
     /// How far the log is whole.
-    pub(crate) end: End,
+    pub(crate) end: LogEnd,
     clean: bool,
-    frontier: Frontier,
+    frontier: SyncFrontier,
     /// So many records are handed out at most.
-    most: Option<u64>,
+    max_records: Option<u64>,
     pub(crate) records: u64,
     pub(crate) bytes: u64,
     /// A segment as it is on disk, perhaps without zeros at its end.
     buffer: Bytes,
     /// Its index, zero if there is none, and its length.
-    loaded: u64,
+    loaded_index: u64,
     loaded_bytes: u64,
 }
 
-impl<'a> Walk<'a> {
+impl<'a> LogReader<'a> {
     /// Finds the segments from the one on where the log leads on from `base`.
     pub(crate) fn new(
         directory: &'a dyn Directory,
         cluster: ClusterId,
-        base: &Base,
-        most: Option<u64>,
+        base: &RecoveryBase,
+        max_records: Option<u64>,
     ) -> Result<Self, ReplayError> {
-        if let Some(newer) = &base.newer {
+        if let Some(newer) = &base.newer_version {
             return Err(newer.clone().into());
         }
-        let begin = base.position().unwrap_or_else(|| Position::beginning(1));
+        let begin = base
+            .position()
+            .unwrap_or_else(|| LogPosition::segment_start(1));
         let last = base.stamp();
         let entries = directory.list(segment::DIRECTORY)?;
         let mut indices: Vec<u64> = entries
@@ -118,14 +129,18 @@ impl<'a> Walk<'a> {
             .collect();
         indices.sort_unstable();
         let is_unreachable = base.checkpoint.is_none()
-            && !base.passed_over.is_empty()
+            && !base.skipped.is_empty()
             && indices.first() != Some(&begin.segment);
-        if is_unreachable || base.is_cut_off {
-            let why: Vec<_> = base.passed_over.iter().map(|passed| &*passed.why).collect();
-            let why = why.join("; ");
-            return Err(match base.is_cut_off {
-                true => ReplayError::CutOff { why },
-                false => ReplayError::NoCheckpoint { why },
+        if is_unreachable || base.rollback_target_unusable {
+            let reason: Vec<_> = base
+                .skipped
+                .iter()
+                .map(|skipped| &*skipped.reason)
+                .collect();
+            let reason = reason.join("; ");
+            return Err(match base.rollback_target_unusable {
+                true => ReplayError::RollbackTargetUnusable { reason },
+                false => ReplayError::NoCheckpoint { reason },
             });
         }
         for (expected, &found) in (begin.segment..).zip(&indices) {
@@ -141,22 +156,22 @@ impl<'a> Walk<'a> {
             cluster,
             first: begin.segment,
             newest,
-            end: End {
+            end: LogEnd {
                 index: begin.segment,
                 bytes: 0,
-                at: begin.at,
-                last_at: begin.last_at,
+                offset: begin.offset,
+                last_offset: begin.last_offset,
                 last,
                 synced: last.number,
                 unsynced: Vec::new(),
             },
             clean: last == Stamp::default(),
-            frontier: Frontier::new((begin.segment, begin.at)),
-            most,
+            frontier: SyncFrontier::new((begin.segment, begin.offset)),
+            max_records,
             records: 0,
             bytes: 0,
             buffer: Bytes::new(),
-            loaded: 0,
+            loaded_index: 0,
             loaded_bytes: 0,
         })
     }
@@ -175,44 +190,64 @@ impl<'a> Walk<'a> {
         E: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
         for index in self.first..=self.newest {
-            let is_inside = index == self.first && self.end.last_at > 0;
+            let starts_mid_segment = index == self.first && self.end.last_offset > 0;
             // What the checkpoint holds is not read.
-            self.load_from(index, if is_inside { self.end.last_at } else { 0 })?;
-            match segment::beginning(&self.buffer, index) {
-                Beginning::After(_) if is_inside => self.check_last()?,
-                Beginning::After(stamp) if stamp == self.end.last => {}
-                Beginning::Spare if index > self.first => return Ok(Stop::End),
-                Beginning::Spare => {
-                    return Err(self.damaged(index, BEGINNING_AT, "it is not begun"));
+            self.load_from(
+                index,
+                if starts_mid_segment {
+                    self.end.last_offset
+                } else {
+                    0
+                },
+            )?;
+            match segment::start_marker(&self.buffer, index) {
+                StartMarker::After(_) if starts_mid_segment => self.check_checkpoint_record()?,
+                StartMarker::After(stamp) if stamp == self.end.last => {}
+                StartMarker::Spare if index > self.first => return Ok(Stop::End),
+                StartMarker::Spare => {
+                    return Err(self.damaged(index, START_MARKER_OFFSET, "it is not begun"));
                 }
                 _ if index == self.first => {
-                    return Err(self.damaged(index, BEGINNING_AT, "its beginning is damaged"));
+                    return Err(self.damaged(
+                        index,
+                        START_MARKER_OFFSET,
+                        "its beginning is damaged",
+                    ));
                 }
-                Beginning::After(_) => {
-                    let what = "it does not begin where the segment before it ends";
-                    return Ok(fault(index, BEGINNING_AT, what));
+                StartMarker::After(_) => {
+                    let reason = "it does not begin where the segment before it ends";
+                    return Ok(damaged_at(index, START_MARKER_OFFSET, reason));
                 }
-                Beginning::Damaged => return Ok(fault(index, BEGINNING_AT, "checksum mismatch")),
+                StartMarker::Damaged => {
+                    return Ok(damaged_at(index, START_MARKER_OFFSET, "checksum mismatch"));
+                }
             }
-            if !is_inside {
-                (self.end.index, self.end.at, self.end.last_at) = (index, HEAD_BYTES as u64, 0);
+            if !starts_mid_segment {
+                (self.end.index, self.end.offset, self.end.last_offset) =
+                    (index, SEGMENT_HEADER_BYTES as u64, 0);
             }
             self.end.bytes = self.loaded_bytes;
-            if let Some(what) = self.segment(apply)? {
-                return Ok(fault(index, self.end.at as usize, what));
+            if let Some(reason) = self.replay_segment(apply)? {
+                return Ok(damaged_at(index, self.end.offset as usize, reason));
             }
-            if self.most == Some(self.records) {
-                return Ok(Stop::Cut);
+            if self.max_records == Some(self.records) {
+                return Ok(Stop::Limit);
             }
             match segment::seal(&self.buffer, index) {
                 Seal::Open => return Ok(Stop::End),
-                Seal::Damaged => return Ok(fault(index, SEAL_AT, "checksum mismatch of the seal")),
-                Seal::End(end) if end != self.end.at => {
-                    let what =
-                        format!("nothing is there, but the segment was sealed at byte {end}");
-                    return Ok(fault(index, self.end.at as usize, what));
+                Seal::Damaged => {
+                    return Ok(damaged_at(
+                        index,
+                        SEAL_OFFSET,
+                        "checksum mismatch of the seal",
+                    ));
                 }
-                Seal::End(end) => self.frontier.end((index, end)),
+                Seal::End(end) if end != self.end.offset => {
+                    let reason =
+                        format!("nothing is there, but the segment was sealed at byte {end}");
+                    return Ok(damaged_at(index, self.end.offset as usize, reason));
+                }
+                Seal::End(end) => self.frontier.on_segment_end((index, end)),
             }
         }
         Err(missing(
@@ -222,9 +257,9 @@ impl<'a> Walk<'a> {
         ))
     }
 
-    /// Hands out the records of the segment in the buffer; returns what is wrong at `self.end.at`, or
+    /// Hands out the records of the segment in the buffer; returns what is wrong at `self.end.offset`, or
     /// nothing if no record was completed there.
-    fn segment<E>(
+    fn replay_segment<E>(
         &mut self,
         apply: &mut impl FnMut(&Record) -> Result<(), E>,
     ) -> Result<Option<String>, ReplayError>
@@ -232,106 +267,109 @@ impl<'a> Walk<'a> {
         E: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
         loop {
-            if self.most == Some(self.records) {
+            if self.max_records == Some(self.records) {
                 return Ok(None);
             }
-            let at = self.end.at as usize;
-            let (record, synced, next) = match self.decode(at) {
-                Ok(Found::Record {
+            let offset = self.end.offset as usize;
+            let (record, synced, next) = match self.decode(offset) {
+                Ok(Decoded::Record {
                     record,
                     synced,
                     next,
                 }) => (record, synced, next),
-                Ok(Found::End) => return Ok(None),
+                Ok(Decoded::End) => return Ok(None),
                 Err(error) => return Ok(Some(error.to_string())),
             };
-            if !padding_is_zero(&self.buffer, at, next) {
+            if !padding_is_zero(&self.buffer, offset, next) {
                 return Ok(Some("the padding is not zero".into()));
             }
             if synced > record.stamp.number {
                 return Ok(Some("it knows of commits after it".into()));
             }
-            if let Err(rule) = chain::check(&self.end.last, &record) {
+            if let Err(rule) = record_order::check(&self.end.last, &record) {
                 return Ok(Some(rule.into()));
             }
-            if let Body::Kept { .. } = record.body {
-                let before = self.end.last.number;
-                return Err(ReplayError::Kept { before });
+            if let Body::RetainedCommit { .. } = record.body {
+                let last_commit = self.end.last.number;
+                return Err(ReplayError::RetainedCommit { last_commit });
             }
-            apply(&record).map_err(|source| ReplayError::Refused {
+            apply(&record).map_err(|source| ReplayError::Apply {
                 file: self.directory.path(&segment::name(self.end.index)),
-                at: self.end.at,
+                offset: self.end.offset,
                 source: source.into(),
             })?;
-            self.frontier
-                .pass((self.end.index, self.end.at), self.end.last.number, synced);
+            self.frontier.on_record(
+                (self.end.index, self.end.offset),
+                self.end.last.number,
+                synced,
+            );
             self.end.last = record.stamp;
-            self.clean = matches!(record.body, Body::Clean);
+            self.clean = matches!(record.body, Body::CleanShutdown);
             self.end.synced = self.end.synced.max(synced);
             self.records += 1;
-            self.bytes += (next - at) as u64;
-            (self.end.at, self.end.last_at) = (next as u64, at as u64);
+            self.bytes += (next - offset) as u64;
+            (self.end.offset, self.end.last_offset) = (next as u64, offset as u64);
         }
     }
 
     /// Checks that the log holds the record before which a checkpoint was taken: a log that does not
     /// reach that far, or is another one, must not be taken for one that ends there.
-    fn check_last(&mut self) -> Result<(), ReplayError> {
-        let at = self.end.last_at as usize;
-        let what = match self.decode(at) {
-            Ok(Found::Record { record, next, .. }) => {
-                if record.stamp == self.end.last && next as u64 == self.end.at {
-                    self.clean = matches!(record.body, Body::Clean);
+    fn check_checkpoint_record(&mut self) -> Result<(), ReplayError> {
+        let offset = self.end.last_offset as usize;
+        let reason = match self.decode(offset) {
+            Ok(Decoded::Record { record, next, .. }) => {
+                if record.stamp == self.end.last && next as u64 == self.end.offset {
+                    self.clean = matches!(record.body, Body::CleanShutdown);
                     return Ok(());
                 }
                 "it is not the log that the checkpoint was taken of".to_owned()
             }
-            Ok(Found::End) => "it ends before the checkpoint was taken".to_owned(),
+            Ok(Decoded::End) => "it ends before the checkpoint was taken".to_owned(),
             Err(error) => error.to_string(),
         };
-        Err(self.damaged(self.first, at, what))
+        Err(self.damaged(self.first, offset, reason))
     }
 
-    /// Reads what stands at byte `at` of the segment in the buffer.
-    fn decode(&mut self, at: usize) -> Result<Found, plurix_wire::Error> {
-        let word = self.buffer.get(at..at + 4).unwrap_or(&[0; 4]);
+    /// Reads what stands at byte `offset` of the segment in the buffer.
+    fn decode(&mut self, offset: usize) -> Result<Decoded, plurix_wire::Error> {
+        let word = self.buffer.get(offset..offset + 4).unwrap_or(&[0; 4]);
         let length = u32::from_le_bytes(word.try_into().expect("four bytes")) as usize;
-        let end = (at + length).next_multiple_of(record::ALIGN);
-        let cut_off = end > self.buffer.len() && end as u64 <= self.loaded_bytes;
-        if cut_off && length <= record::RECORD_BYTES_MAX {
+        let end = (offset + length).next_multiple_of(wal_record::ALIGN);
+        let is_short = end > self.buffer.len() && end as u64 <= self.loaded_bytes;
+        if is_short && length <= wal_record::RECORD_BYTES_MAX {
             // The zeros at the end of this record were left out.
             let mut bytes = Vec::from(mem::take(&mut self.buffer));
             bytes.resize(end, 0);
             self.buffer = Bytes::from(bytes);
         }
-        record::decode(&self.buffer, self.loaded, at)
+        wal_record::decode(&self.buffer, self.loaded_index, offset)
     }
 
     /// Looks for whole records behind the end reached; returns the newest commit that one of them
     /// knew to be on disk, if there is any record or any later segment was begun. The last segment
     /// begun is then in the buffer.
-    pub(crate) fn survey(&mut self) -> Result<Option<CommitNumber>, ReplayError> {
+    pub(crate) fn scan_past_end(&mut self) -> Result<Option<CommitNumber>, ReplayError> {
         let mut newest = None;
         // Mostly it is in the buffer now, and need not be read a second time.
-        let last = (self.loaded == self.end.index).then(|| self.put_aside());
+        let last = (self.loaded_index == self.end.index).then(|| self.take_buffer());
         for index in self.end.index + 1..=self.newest {
             self.load(index)?;
-            if segment::beginning(&self.buffer, index) != Beginning::Spare {
+            if segment::start_marker(&self.buffer, index) != StartMarker::Spare {
                 newest = newest.max(Some(CommitNumber(0)));
             }
-            newest = newest.max(self.newest_synced(HEAD_BYTES));
+            newest = newest.max(self.newest_synced(SEGMENT_HEADER_BYTES));
         }
         match last {
-            Some(last) => (self.loaded, self.loaded_bytes, self.buffer) = last,
+            Some(last) => (self.loaded_index, self.loaded_bytes, self.buffer) = last,
             None => self.load(self.end.index)?,
         }
-        Ok(newest.max(self.newest_synced(self.end.at as usize)))
+        Ok(newest.max(self.newest_synced(self.end.offset as usize)))
     }
 
     /// Empties the buffer; returns the segment that was in it, its length, and its bytes.
-    fn put_aside(&mut self) -> (u64, u64, Bytes) {
-        let loaded = mem::take(&mut self.loaded);
-        (loaded, self.loaded_bytes, mem::take(&mut self.buffer))
+    fn take_buffer(&mut self) -> (u64, u64, Bytes) {
+        let index = mem::take(&mut self.loaded_index);
+        (index, self.loaded_bytes, mem::take(&mut self.buffer))
     }
 
     /// The newest commit known to be on disk to a whole record at or behind `from` of the segment
@@ -341,22 +379,22 @@ impl<'a> Walk<'a> {
     /// checksum is computed make it improbable that other bytes cost more than a glance.
     fn newest_synced(&mut self, from: usize) -> Option<CommitNumber> {
         let mut newest = None;
-        let mut at = from;
-        while at + HEADER_BYTES <= self.buffer.len() {
-            if self.plausible(at)
-                && let Ok(Found::Record { synced, .. }) = self.decode(at)
+        let mut offset = from;
+        while offset + HEADER_BYTES <= self.buffer.len() {
+            if self.may_be_record(offset)
+                && let Ok(Decoded::Record { synced, .. }) = self.decode(offset)
             {
                 newest = newest.max(Some(synced));
             }
-            at += record::ALIGN;
+            offset += wal_record::ALIGN;
         }
         newest
     }
 
-    /// Whether a record of this log may begin at `at`, where there are the bytes of a header.
-    fn plausible(&self, at: usize) -> bool {
-        let header = &self.buffer[at..at + HEADER_BYTES];
-        let field = |at: usize| u64::from_le_bytes(array(header, at));
+    /// Whether a record of this log may begin at `offset`, where there are the bytes of a header.
+    fn may_be_record(&self, offset: usize) -> bool {
+        let header = &self.buffer[offset..offset + HEADER_BYTES];
+        let field = |offset: usize| u64::from_le_bytes(array(header, offset));
         let (term, number, synced) = (field(16), field(24), field(32));
         field(0) != 0
             && header[9..12] == [0; 3]
@@ -366,12 +404,12 @@ impl<'a> Walk<'a> {
     }
 
     /// Where the log ends, and the bytes of its last segment, perhaps without zeros at its end; after a
-    /// [`survey`](Self::survey).
-    pub(crate) fn into_end(self, same_boot: bool) -> (End, Bytes) {
+    /// [`scan_past_end`](Self::scan_past_end).
+    pub(crate) fn into_end(self, same_boot: bool) -> (LogEnd, Bytes) {
         let mut end = self.end;
-        assert_eq!(self.loaded, end.index);
+        assert_eq!(self.loaded_index, end.index);
         if same_boot {
-            end.unsynced = self.frontier.unsynced((end.index, end.at));
+            end.unsynced = self.frontier.unsynced((end.index, end.offset));
         } else {
             // What another boot reads came from the disk.
             end.synced = end.last.number;
@@ -387,7 +425,7 @@ impl<'a> Walk<'a> {
 
     /// As [`load`](Self::load), but zeros stand between the head and byte `from`.
     fn load_from(&mut self, index: u64, from: u64) -> Result<(), ReplayError> {
-        if self.loaded == index {
+        if self.loaded_index == index {
             return Ok(());
         }
         let name = segment::name(index);
@@ -400,7 +438,7 @@ impl<'a> Walk<'a> {
                 found,
             });
         }
-        self.loaded = 0;
+        self.loaded_index = 0;
         // The buffer is used again unless a record that was handed out still shares it.
         let buffer = mem::take(&mut self.buffer);
         let mut bytes = if buffer.is_unique() {
@@ -408,83 +446,93 @@ impl<'a> Walk<'a> {
         } else {
             Vec::new()
         };
-        let head = HEAD_BYTES as u64;
-        let skip = head..from.max(head);
+        let header = SEGMENT_HEADER_BYTES as u64;
+        let skip = header..from.max(header);
         self.directory.read(&name, skip, &mut bytes)?;
-        bytes.resize(bytes.len().max(HEAD_BYTES).min(found as usize), 0);
+        bytes.resize(bytes.len().max(SEGMENT_HEADER_BYTES).min(found as usize), 0);
         self.buffer = Bytes::from(bytes);
-        self.check_head(index, found)?;
-        (self.loaded, self.loaded_bytes) = (index, found);
+        self.check_header(index, found)?;
+        (self.loaded_index, self.loaded_bytes) = (index, found);
         Ok(())
     }
 
     /// Checks the head of the segment in the buffer, whose file has `found` bytes.
-    fn check_head(&self, index: u64, found: u64) -> Result<(), ReplayError> {
+    fn check_header(&self, index: u64, found: u64) -> Result<(), ReplayError> {
         let file = self.directory.path(&segment::name(index));
-        if self.buffer.len() < HEAD_BYTES {
+        if self.buffer.len() < SEGMENT_HEADER_BYTES {
             return Err(ReplayError::Length {
                 file,
-                expected: HEAD_BYTES as u64,
+                expected: SEGMENT_HEADER_BYTES as u64,
                 found,
             });
         }
-        let fixed = match Fixed::decode(&self.buffer) {
-            Ok(fixed) => fixed,
-            Err(Fault::Damaged(what)) => return Err(self.damaged(index, 0, what)),
-            Err(Fault::Newer(found)) => {
-                let known = FORMAT_VERSION;
-                return Err(NewerVersion { file, found, known }.into());
+        let header = match StaticHeader::decode(&self.buffer) {
+            Ok(header) => header,
+            Err(DecodeError::Damaged(reason)) => return Err(self.damaged(index, 0, reason)),
+            Err(DecodeError::NewerVersion(found)) => {
+                let supported = FORMAT_VERSION;
+                return Err(NewerVersion {
+                    file,
+                    found,
+                    supported,
+                }
+                .into());
             }
         };
-        if fixed.cluster != self.cluster {
-            let what = format!("it is of cluster {}, not {}", fixed.cluster, self.cluster);
-            return Err(ReplayError::Foreign { file, what });
+        if header.cluster != self.cluster {
+            let reason = format!("it is of cluster {}, not {}", header.cluster, self.cluster);
+            return Err(ReplayError::Foreign { file, reason });
         }
-        if fixed.index != index {
+        if header.index != index {
             return Err(ReplayError::Foreign {
                 file,
-                what: format!("it is number {}", fixed.index),
+                reason: format!("it is number {}", header.index),
             });
         }
-        if fixed.bytes != found {
+        if header.bytes != found {
             return Err(ReplayError::Length {
                 file,
-                expected: fixed.bytes,
+                expected: header.bytes,
                 found,
             });
         }
         Ok(())
     }
 
-    pub(crate) fn damaged(&self, index: u64, at: usize, what: impl Into<String>) -> ReplayError {
+    pub(crate) fn damaged(
+        &self,
+        index: u64,
+        offset: usize,
+        reason: impl Into<String>,
+    ) -> ReplayError {
         ReplayError::Damaged {
             file: self.directory.path(&segment::name(index)),
-            at: at as u64,
-            before: self.end.last.number,
-            what: what.into(),
+            offset: offset as u64,
+            last_commit: self.end.last.number,
+            reason: reason.into(),
         }
     }
 }
 
-fn fault(index: u64, at: usize, what: impl Into<String>) -> Stop {
-    Stop::Fault {
+fn damaged_at(index: u64, offset: usize, reason: impl Into<String>) -> Stop {
+    Stop::Damaged {
         index,
-        at: at as u64,
-        what: what.into(),
+        offset: offset as u64,
+        reason: reason.into(),
     }
 }
 
-fn missing(directory: &dyn Directory, index: u64, before: CommitNumber) -> ReplayError {
+fn missing(directory: &dyn Directory, index: u64, last_commit: CommitNumber) -> ReplayError {
     ReplayError::Missing {
         file: directory.path(&segment::name(index)),
-        before,
+        last_commit,
     }
 }
 
-/// Whether the bytes between the record at `at` and the `next` one are zero: no checksum covers
+/// Whether the bytes between the record at `offset` and the `next` one are zero: no checksum covers
 /// them.
-fn padding_is_zero(segment: &[u8], at: usize, next: usize) -> bool {
-    let length = u32::from_le_bytes(array(segment, at)) as usize;
-    let padding = segment.get(at + length..next);
+fn padding_is_zero(segment: &[u8], offset: usize, next: usize) -> bool {
+    let length = u32::from_le_bytes(array(segment, offset)) as usize;
+    let padding = segment.get(offset + length..next);
     padding.is_some_and(|padding| padding.iter().all(|&byte| byte == 0))
 }

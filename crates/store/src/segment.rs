@@ -19,26 +19,26 @@
 //! is one word, stored into a segment before the next one is begun: where its records end. Since
 //! the next file is on disk before, a sealed segment without a next one has lost it.
 
-use plurix_wire::record::Stamp;
+use plurix_wire::wal_record::Stamp;
 use plurix_wire::{ClusterId, CommitNumber};
 
 use crate::fields::{Field, array, layout};
 use crate::identity::FORMAT_VERSION;
-use crate::preamble::{self, Fault};
+use crate::preamble::{self, DecodeError};
 
 pub(crate) const DIRECTORY: &str = "log";
 /// Where the records begin.
-pub(crate) const HEAD_BYTES: usize = 128;
+pub(crate) const SEGMENT_HEADER_BYTES: usize = 128;
 /// Where the beginning is.
-pub(crate) const BEGINNING_AT: usize = 64;
+pub(crate) const START_MARKER_OFFSET: usize = 64;
 /// Where the seal is.
-pub(crate) const SEAL_AT: usize = 120;
+pub(crate) const SEAL_OFFSET: usize = 120;
 /// The longest segment; its offsets fit the seal's 32 bits.
 pub(crate) const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 
 const MAGIC: &[u8; 8] = b"PLURIXLG";
-const FIXED_BYTES: usize = 64;
-const BEGINNING_BYTES: usize = SEAL_AT - BEGINNING_AT;
+const STATIC_HEADER_BYTES: usize = 64;
+const START_MARKER_BYTES: usize = SEAL_OFFSET - START_MARKER_OFFSET;
 
 /// The name of segment `index`.
 pub(crate) fn name(index: u64) -> String {
@@ -54,36 +54,39 @@ pub(crate) fn index_of(entry: &str) -> Option<u64> {
 
 /// What never changes in a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Fixed {
+pub(crate) struct StaticHeader {
     pub(crate) index: u64,
     pub(crate) bytes: u64,
     pub(crate) cluster: ClusterId,
 }
 
-layout!(Fixed {
+layout!(StaticHeader {
     index,
     bytes,
     cluster
 });
 
-impl Fixed {
+impl StaticHeader {
     /// The head of a spare segment.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = preamble::encode(MAGIC, FORMAT_VERSION, self, FIXED_BYTES);
-        out.resize(HEAD_BYTES, 0);
+        let mut out = preamble::encode(MAGIC, FORMAT_VERSION, self, STATIC_HEADER_BYTES);
+        out.resize(SEGMENT_HEADER_BYTES, 0);
         out
     }
 
     /// What the head of a segment says, of which all is there.
-    pub(crate) fn decode(segment: &[u8]) -> Result<Self, Fault> {
-        let (fixed, other) = (&segment[..FIXED_BYTES], "it does not begin with PLURIXLG");
-        preamble::decode(fixed, MAGIC, FORMAT_VERSION, other)
+    pub(crate) fn decode(segment: &[u8]) -> Result<Self, DecodeError> {
+        let (header, bad_magic) = (
+            &segment[..STATIC_HEADER_BYTES],
+            "it does not begin with PLURIXLG",
+        );
+        preamble::decode(header, MAGIC, FORMAT_VERSION, bad_magic)
     }
 }
 
 /// What stands where a segment's beginning is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Beginning {
+pub(crate) enum StartMarker {
     /// Nothing was appended yet.
     Spare,
     /// The stamp of the last record before the segment.
@@ -92,28 +95,28 @@ pub(crate) enum Beginning {
 }
 
 /// The beginning of segment `index` after a record stamped `last`.
-pub(crate) fn encode_beginning(index: u64, last: Stamp, synced: CommitNumber) -> Vec<u8> {
-    let mut out = Vec::with_capacity(BEGINNING_BYTES);
-    (BEGINNING_BYTES as u32).put(&mut out);
+pub(crate) fn encode_start_marker(index: u64, last: Stamp, synced: CommitNumber) -> Vec<u8> {
+    let mut out = Vec::with_capacity(START_MARKER_BYTES);
+    (START_MARKER_BYTES as u32).put(&mut out);
     [0_u8; 4].put(&mut out);
     last.put(&mut out);
     synced.put(&mut out);
-    out.resize(BEGINNING_BYTES, 0);
-    let crc = beginning_checksum(index, &out);
+    out.resize(START_MARKER_BYTES, 0);
+    let crc = start_marker_checksum(index, &out);
     out[4..8].copy_from_slice(&crc.to_le_bytes());
     out
 }
 
 /// Reads the beginning of segment `index`, whose head is complete.
-pub(crate) fn beginning(segment: &[u8], index: u64) -> Beginning {
-    let bytes = &segment[BEGINNING_AT..SEAL_AT];
+pub(crate) fn start_marker(segment: &[u8], index: u64) -> StartMarker {
+    let bytes = &segment[START_MARKER_OFFSET..SEAL_OFFSET];
     if bytes[..8] == [0; 8] {
-        return Beginning::Spare;
+        return StartMarker::Spare;
     }
-    if array(bytes, 4) != beginning_checksum(index, bytes).to_le_bytes() {
-        return Beginning::Damaged;
+    if array(bytes, 4) != start_marker_checksum(index, bytes).to_le_bytes() {
+        return StartMarker::Damaged;
     }
-    Stamp::take(&mut &bytes[8..]).map_or(Beginning::Damaged, Beginning::After)
+    Stamp::take(&mut &bytes[8..]).map_or(StartMarker::Damaged, StartMarker::After)
 }
 
 /// What stands where a segment's seal is.
@@ -133,8 +136,8 @@ pub(crate) fn encode_seal(index: u64, end: u64) -> u64 {
 
 /// Reads the seal of segment `index`, whose head is complete.
 pub(crate) fn seal(segment: &[u8], index: u64) -> Seal {
-    let end = u32::from_le_bytes(array(segment, SEAL_AT));
-    let crc = u32::from_le_bytes(array(segment, SEAL_AT + 4));
+    let end = u32::from_le_bytes(array(segment, SEAL_OFFSET));
+    let crc = u32::from_le_bytes(array(segment, SEAL_OFFSET + 4));
     match (end, crc) {
         (0, 0) => Seal::Open,
         _ if crc == seal_checksum(index, end) => Seal::End(u64::from(end)),
@@ -142,11 +145,11 @@ pub(crate) fn seal(segment: &[u8], index: u64) -> Seal {
     }
 }
 
-fn beginning_checksum(index: u64, beginning: &[u8]) -> u32 {
+fn start_marker_checksum(index: u64, marker: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&index.to_le_bytes());
-    hasher.update(&beginning[..4]);
-    hasher.update(&beginning[8..]);
+    hasher.update(&marker[..4]);
+    hasher.update(&marker[8..]);
     hasher.finalize()
 }
 
@@ -163,58 +166,62 @@ mod tests {
 
     use super::*;
 
-    const FIXED: Fixed = Fixed {
+    const HEADER: StaticHeader = StaticHeader {
         index: 3,
         bytes: 1 << 20,
         cluster: ClusterId([5; 16]),
     };
 
-    fn begun() -> (Stamp, Vec<u8>) {
+    fn started_header() -> (Stamp, Vec<u8>) {
         let stamp = Stamp::new(Generation(1), Term(2), CommitNumber(77));
-        let mut head = FIXED.encode();
-        head[BEGINNING_AT..SEAL_AT].copy_from_slice(&encode_beginning(3, stamp, CommitNumber(70)));
-        head[SEAL_AT..].copy_from_slice(&encode_seal(3, 4096).to_le_bytes());
-        (stamp, head)
+        let mut header = HEADER.encode();
+        header[START_MARKER_OFFSET..SEAL_OFFSET].copy_from_slice(&encode_start_marker(
+            3,
+            stamp,
+            CommitNumber(70),
+        ));
+        header[SEAL_OFFSET..].copy_from_slice(&encode_seal(3, 4096).to_le_bytes());
+        (stamp, header)
     }
 
     #[test]
-    fn what_was_written_is_read() {
-        let (stamp, head) = begun();
-        assert_eq!(Fixed::decode(&head), Ok(FIXED));
-        assert_eq!(beginning(&head, 3), Beginning::After(stamp));
-        assert_eq!(seal(&head, 3), Seal::End(4096));
-        assert_eq!(beginning(&FIXED.encode(), 3), Beginning::Spare);
-        assert_eq!(seal(&FIXED.encode(), 3), Seal::Open);
+    fn round_trips() {
+        let (stamp, header) = started_header();
+        assert_eq!(StaticHeader::decode(&header), Ok(HEADER));
+        assert_eq!(start_marker(&header, 3), StartMarker::After(stamp));
+        assert_eq!(seal(&header, 3), Seal::End(4096));
+        assert_eq!(start_marker(&HEADER.encode(), 3), StartMarker::Spare);
+        assert_eq!(seal(&HEADER.encode(), 3), Seal::Open);
     }
 
     #[test]
-    fn each_flipped_bit_is_noticed() {
-        let (_, head) = begun();
-        for bit in 0..head.len() * 8 {
-            let mut flipped = head.clone();
+    fn detects_every_bit_flip() {
+        let (_, header) = started_header();
+        for bit in 0..header.len() * 8 {
+            let mut flipped = header.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            let noticed = match bit / 8 {
-                at if at < BEGINNING_AT => {
-                    matches!(Fixed::decode(&flipped), Err(Fault::Damaged(_)))
+            let detected = match bit / 8 {
+                offset if offset < START_MARKER_OFFSET => {
+                    matches!(StaticHeader::decode(&flipped), Err(DecodeError::Damaged(_)))
                 }
-                at if at < SEAL_AT => beginning(&flipped, 3) == Beginning::Damaged,
+                offset if offset < SEAL_OFFSET => start_marker(&flipped, 3) == StartMarker::Damaged,
                 _ => seal(&flipped, 3) == Seal::Damaged,
             };
-            assert!(noticed, "bit {bit}");
+            assert!(detected, "bit {bit}");
         }
     }
 
     #[test]
-    fn names_and_indices_belong_together() {
+    fn file_names_map_to_indices() {
         assert_eq!(name(1), "log/0000000000000001.log");
         assert_eq!(index_of("0000000000000001.log"), Some(1));
-        for other in [
+        for invalid in [
             "1.log",
             "0000000000000001.log.new",
             "0000000000000001",
             "x.log",
         ] {
-            assert_eq!(index_of(other), None, "{other}");
+            assert_eq!(index_of(invalid), None, "{invalid}");
         }
     }
 }

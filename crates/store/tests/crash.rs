@@ -6,80 +6,88 @@ use std::time::Duration;
 use plurix_store::simulated::{Granularity, Machine, SimulatedDisk};
 use plurix_store::{AppendError, Store};
 use plurix_wire::Durability::{self, Durable, Memory};
-use plurix_wire::record::{Body, Record};
+use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{Generation, WriteSet};
 use proptest::prelude::*;
 
 use crate::common::{
-    self, Error, Led, assert_matches, commit, control, fill, lead, led, left, mix, options,
+    self, Error, OpenStore, assert_matches, commit, control, fill, left_record, mix, open_leader,
+    options, try_open_leader,
 };
 
 /// What a run did before it died.
 #[derive(Default)]
-struct Done {
+struct RunResult {
     /// Every record given to the store, the last one perhaps in vain.
     records: Vec<Record>,
     /// How many of them were appended for certain.
     appended: usize,
     /// How many of them were on disk for certain.
-    promised: usize,
+    durable: usize,
 }
 
 /// Opens, writes over three segments with a sync now and then, and closes in order.
-fn run(machine: &Machine, durability: Durability) -> Done {
-    let mut done = Done::default();
-    let Ok(Led { mut store, .. }) = lead(machine.disk(), options(durability, 1)) else {
-        return done;
+fn run(machine: &Machine, durability: Durability) -> RunResult {
+    let mut result = RunResult::default();
+    let Ok(OpenStore { mut store, .. }) = try_open_leader(machine.disk(), options(durability, 1))
+    else {
+        return result;
     };
     machine.set_sync_polls(2);
-    let mut begun = None;
-    done.records.push(control(store.last(), Body::Term));
-    done.appended = usize::from(!machine.is_dead());
+    let mut sync_covers = None;
+    result.records.push(control(store.last(), Body::Term));
+    result.appended = usize::from(!machine.is_killed());
     for round in 0..40_u8 {
         store.maintain(Duration::ZERO);
         let record = match round % 5 {
-            0 => left(store.last()),
+            0 => left_record(store.last()),
             _ => commit(store.last(), 100 + usize::from(round) * 16, round + 1),
         };
-        done.records.push(record.clone());
-        if store.control_room() < record.encoded_bytes() as u64 {
-            assert!(machine.is_dead(), "only a dead process finds no room");
-            return done;
+        result.records.push(record.clone());
+        if store.control_capacity() < record.encoded_bytes() as u64 {
+            assert!(machine.is_killed(), "only a dead process finds no room");
+            return result;
         }
         store.append(&record).expect("a store cannot fail");
-        if machine.is_dead() {
-            return done;
+        if machine.is_killed() {
+            return result;
         }
-        done.appended = done.records.len();
+        result.appended = result.records.len();
         if round % 5 == 3 {
-            begun = match store.start_sync() {
-                Ok(()) => begun.or(Some(done.appended)),
-                Err(_) => return done,
+            sync_covers = match store.start_sync() {
+                Ok(()) => sync_covers.or(Some(result.appended)),
+                Err(_) => return result,
             };
         }
         match store.poll_sync() {
-            Some(Ok(_)) => done.promised = done.promised.max(begun.take().expect("one was begun")),
-            Some(Err(_)) => return done,
+            Some(Ok(_)) => {
+                result.durable = result
+                    .durable
+                    .max(sync_covers.take().expect("one was begun"))
+            }
+            Some(Err(_)) => return result,
             None => {}
         }
         if round % 13 == 12 {
             match store.sync() {
-                Ok(_) => done.promised = done.records.len(),
-                Err(_) => return done,
+                Ok(_) => result.durable = result.records.len(),
+                Err(_) => return result,
             }
         }
     }
-    done.records.push(control(store.last(), Body::Clean));
+    result
+        .records
+        .push(control(store.last(), Body::CleanShutdown));
     if common::close_clean(store).is_ok() {
-        (done.appended, done.promised) = (done.records.len(), done.records.len());
+        (result.appended, result.durable) = (result.records.len(), result.records.len());
     }
-    done
+    result
 }
 
-fn steps_of_a_whole_run(durability: Durability) -> u64 {
+fn total_steps(durability: Durability) -> u64 {
     let machine = Machine::new();
-    let done = run(&machine, durability);
-    assert_eq!(done.promised, 42);
+    let result = run(&machine, durability);
+    assert_eq!(result.durable, 42);
     assert!(
         machine.names().len() > 3,
         "the run spans segments: {:?}",
@@ -89,24 +97,24 @@ fn steps_of_a_whole_run(durability: Durability) -> u64 {
 }
 
 #[test]
-fn a_kill_at_any_step_loses_and_tears_nothing() {
+fn kill_at_any_step_loses_no_records() {
     for durability in [Memory, Durable] {
-        for step in 0..steps_of_a_whole_run(durability) {
+        for step in 0..total_steps(durability) {
             let machine = Machine::new();
             machine.kill_after(step);
-            let done = run(&machine, durability);
+            let result = run(&machine, durability);
             machine.kill();
-            let Led {
+            let OpenStore {
                 recovered, records, ..
-            } = led(&machine, durability, 1);
+            } = open_leader(&machine, durability, 1);
             let count = records.len();
             assert!(
-                (done.appended..=done.appended + 1).contains(&count),
+                (result.appended..=result.appended + 1).contains(&count),
                 "step {step}: {count}"
             );
             // Before the first record, the term may be in doubt.
-            if !done.records.is_empty() {
-                assert_eq!(records, done.records[..count], "step {step}");
+            if !result.records.is_empty() {
+                assert_eq!(records, result.records[..count], "step {step}");
             }
             assert!(recovered.torn.is_none() && recovered.new_generation.is_none());
         }
@@ -114,30 +122,33 @@ fn a_kill_at_any_step_loses_and_tears_nothing() {
 }
 
 #[test]
-fn a_power_cut_at_any_step_keeps_what_was_synced() {
+fn power_failure_at_any_step_preserves_synced_records() {
     for (durability, granularity) in [
         (Memory, Granularity::Word),
         (Durable, Granularity::Word),
         (Durable, Granularity::Block),
     ] {
         let mut torn = 0;
-        for step in 0..steps_of_a_whole_run(durability) {
+        for step in 0..total_steps(durability) {
             let machine = Machine::new();
             machine.kill_after(step);
-            let done = run(&machine, durability);
-            machine.power_cut(granularity, |_, at| mix(step, at).is_multiple_of(2));
-            let Led {
+            let result = run(&machine, durability);
+            machine.power_cut(granularity, |_, offset| mix(step, offset).is_multiple_of(2));
+            let OpenStore {
                 recovered, records, ..
-            } = led(&machine, durability, 2);
-            assert!(records.len() >= done.promised, "step {step}: {recovered:?}");
-            if !done.records.is_empty() {
+            } = open_leader(&machine, durability, 2);
+            assert!(
+                records.len() >= result.durable,
+                "step {step}: {recovered:?}"
+            );
+            if !result.records.is_empty() {
                 assert!(
-                    records.len() <= done.records.len(),
+                    records.len() <= result.records.len(),
                     "step {step}: {recovered:?}"
                 );
-                assert_eq!(records, done.records[..records.len()], "step {step}");
+                assert_eq!(records, result.records[..records.len()], "step {step}");
             }
-            let lost = records.len() < done.appended;
+            let lost = records.len() < result.appended;
             match durability {
                 Memory if lost => assert!(recovered.new_generation.is_some(), "step {step}"),
                 Memory => {}
@@ -204,11 +215,11 @@ struct Model {
     boot: u8,
     store: Option<Store<SimulatedDisk>>,
     records: Vec<Record>,
-    promised: usize,
+    durable: usize,
     /// How much the sync in the background covers, and the one that is to follow it.
     syncing: VecDeque<usize>,
     /// What was ever answered under a generation and a number.
-    answered: BTreeMap<(Generation, u64), WriteSet>,
+    acknowledged: BTreeMap<(Generation, u64), WriteSet>,
 }
 
 impl Model {
@@ -219,9 +230,9 @@ impl Model {
             boot: 1,
             store: None,
             records: Vec::new(),
-            promised: 0,
+            durable: 0,
             syncing: VecDeque::new(),
-            answered: BTreeMap::new(),
+            acknowledged: BTreeMap::new(),
         };
         model.reopen(true);
         model
@@ -232,12 +243,12 @@ impl Model {
         match *event {
             Event::Commit(length) => {
                 let record = commit(store.last(), length, self.records.len() as u8);
-                if record.encoded_bytes() as u64 <= store.room() {
+                if record.encoded_bytes() as u64 <= store.commit_capacity() {
                     self.append(record);
                 }
             }
             Event::Left => {
-                let record = left(store.last());
+                let record = left_record(store.last());
                 self.append(record);
             }
             Event::Sync => {
@@ -245,8 +256,8 @@ impl Model {
                     store.sync().expect("the disk is sound"),
                     store.last().number
                 );
-                self.promised = self.records.len();
-                self.answer();
+                self.durable = self.records.len();
+                self.acknowledge_all();
             }
             Event::StartSync => {
                 store.start_sync().expect("the disk is sound");
@@ -266,9 +277,9 @@ impl Model {
                 let stamp = store.last();
                 let store = self.store.take().expect("it was there");
                 common::close_clean(store).expect("the disk is sound");
-                self.records.push(control(stamp, Body::Clean));
-                self.promised = self.records.len();
-                self.answer();
+                self.records.push(control(stamp, Body::CleanShutdown));
+                self.durable = self.records.len();
+                self.acknowledge_all();
                 self.boot += 1;
                 self.reopen(true);
             }
@@ -281,13 +292,13 @@ impl Model {
                 self.power_cut(granularity, seed);
                 if fails {
                     self.machine.fail_syncs(true);
-                    drop(self.lead());
+                    drop(self.open());
                     self.machine.fail_syncs(false);
                     self.machine.kill();
                 }
                 if let Some(steps) = again_after {
                     self.machine.kill_after(steps);
-                    drop(self.lead());
+                    drop(self.open());
                     self.power_cut(granularity, !seed);
                 }
                 self.reopen(false);
@@ -300,11 +311,11 @@ impl Model {
         if let Some(synced) = store.poll_sync() {
             assert_eq!(synced.expect("the disk is sound"), store.synced());
             let covered = self.syncing.pop_front().expect("one was begun");
-            self.promised = self.promised.max(covered);
+            self.durable = self.durable.max(covered);
             // The next one begins only now, and covers what was appended meanwhile.
-            let all = self.records.len();
-            self.syncing.iter_mut().for_each(|next| *next = all);
-            self.answer_through(self.promised);
+            let expect_all = self.records.len();
+            self.syncing.iter_mut().for_each(|next| *next = expect_all);
+            self.acknowledge_through(self.durable);
         }
     }
 
@@ -319,27 +330,27 @@ impl Model {
         store.append(&record).expect("there is room");
         self.records.push(record);
         if self.durability == Memory {
-            self.answer();
+            self.acknowledge_all();
         }
     }
 
     fn power_cut(&mut self, granularity: Granularity, seed: u64) {
         self.store = None;
         self.machine
-            .power_cut(granularity, |_, at| mix(seed, at).is_multiple_of(3));
+            .power_cut(granularity, |_, offset| mix(seed, offset).is_multiple_of(3));
         self.boot += 1;
     }
 
-    fn answer(&mut self) {
-        self.answer_through(self.records.len());
+    fn acknowledge_all(&mut self) {
+        self.acknowledge_through(self.records.len());
     }
 
     /// Notes every commit among the first `count` records as answered, once and for all.
-    fn answer_through(&mut self, count: usize) {
+    fn acknowledge_through(&mut self, count: usize) {
         for record in &self.records[..count] {
             if let Body::Commit { writes, .. } = &record.body {
                 let key = (record.stamp.generation, record.stamp.number.0);
-                let before = self.answered.insert(key, writes.clone());
+                let before = self.acknowledged.insert(key, writes.clone());
                 assert!(
                     before.is_none_or(|before| before == *writes),
                     "{key:?} means one thing"
@@ -348,56 +359,56 @@ impl Model {
         }
     }
 
-    fn lead(&self) -> Result<Led<SimulatedDisk>, Error> {
-        lead(self.machine.disk(), options(self.durability, self.boot))
+    fn open(&self) -> Result<OpenStore<SimulatedDisk>, Error> {
+        try_open_leader(self.machine.disk(), options(self.durability, self.boot))
     }
 
     /// Opens again; `all` says that nothing may be missing.
-    fn reopen(&mut self, all: bool) {
+    fn reopen(&mut self, expect_all: bool) {
         self.syncing.clear();
-        let led = self.lead().unwrap_or_else(|error| panic!("{error:?}"));
-        let promised = if all {
+        let leader = self.open().unwrap_or_else(|error| panic!("{error:?}"));
+        let durable = if expect_all {
             self.records.len()
         } else {
-            self.promised
+            self.durable
         };
         // A recovery that was itself interrupted may have left records of its own at the end.
-        let ours = led
+        let matching = leader
             .records
             .iter()
             .zip(&self.records)
             .take_while(|(a, b)| a == b)
             .count();
         assert!(
-            ours >= promised,
-            "{ours} of {promised}: {:?}",
-            led.recovered
+            matching >= durable,
+            "{matching} of {durable}: {:?}",
+            leader.recovered
         );
         assert!(
-            led.records[ours..]
+            leader.records[matching..]
                 .iter()
                 .all(|r| matches!(r.body, Body::Term | Body::Generation)),
             "nothing is invented"
         );
-        assert!(self.durability == Memory || led.recovered.new_generation.is_none());
-        assert!(!all || led.recovered.torn.is_none());
-        self.records = led.records;
-        let generation = led.recovered.last.generation;
-        let of_term = plurix_wire::record::Stamp {
+        assert!(self.durability == Memory || leader.recovered.new_generation.is_none());
+        assert!(!expect_all || leader.recovered.torn.is_none());
+        self.records = leader.records;
+        let generation = leader.recovered.last.generation;
+        let term_stamp = plurix_wire::wal_record::Stamp {
             generation,
-            ..led.store.last()
+            ..leader.store.last()
         };
-        self.records.push(control(of_term, Body::Term));
-        if led.recovered.new_generation.is_some() {
+        self.records.push(control(term_stamp, Body::Term));
+        if leader.recovered.new_generation.is_some() {
             self.records
-                .push(control(led.store.last(), Body::Generation));
+                .push(control(leader.store.last(), Body::Generation));
         }
-        self.promised = match (self.durability, led.recovered.new_generation) {
+        self.durable = match (self.durability, leader.recovered.new_generation) {
             (Durable, _) => self.records.len() - 1,
             (Memory, Some(_)) => self.records.len(),
-            (Memory, None) => self.promised,
+            (Memory, None) => self.durable,
         };
-        self.store = Some(led.store);
+        self.store = Some(leader.store);
     }
 }
 
@@ -405,12 +416,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn whatever_happens_no_promise_is_broken(
-        durable: bool,
+    fn durability_holds_for_random_event_sequences(
+        is_durable: bool,
         sync_polls in 0..3_u32,
         events in proptest::collection::vec(event(), 1..60),
     ) {
-        let mut model = Model::new(if durable { Durable } else { Memory });
+        let mut model = Model::new(if is_durable { Durable } else { Memory });
         model.machine.set_sync_polls(sync_polls);
         for event in &events {
             model.step(event);
@@ -419,47 +430,53 @@ proptest! {
 }
 
 #[test]
-fn a_lost_generation_is_not_given_out_again() {
+fn lost_generation_is_not_reused() {
     let machine = Machine::new();
-    fill(&mut led(&machine, Memory, 1).store, 3, 10);
+    fill(&mut open_leader(&machine, Memory, 1).store, 3, 10);
     machine.power_cut(Granularity::Word, |_, _| false);
     // The second leadership dies between its term and its generation.
     let mut store = Store::create_or_open(machine.disk(), options(Memory, 2)).expect("opens");
     let (recovered, _) = common::replay(&mut store).expect("replays");
     assert_eq!(recovered.new_generation, Some(Generation(1)));
-    common::begin(&mut store, None).expect("begins");
+    common::start_term(&mut store, None).expect("begins");
     drop(store);
     machine.kill();
-    let due = |led: Led<SimulatedDisk>| led.recovered.new_generation;
+    let pending_generation = |leader: OpenStore<SimulatedDisk>| leader.recovered.new_generation;
     // On this boot it is still due.
-    assert_eq!(due(led(&machine, Memory, 2)), Some(Generation(1)));
+    assert_eq!(
+        pending_generation(open_leader(&machine, Memory, 2)),
+        Some(Generation(1))
+    );
     machine.power_cut(Granularity::Word, |_, _| false);
     // Number 1 was begun.
-    assert_eq!(due(led(&machine, Memory, 3)), Some(Generation(2)));
+    assert_eq!(
+        pending_generation(open_leader(&machine, Memory, 3)),
+        Some(Generation(2))
+    );
 }
 
 #[test]
-fn a_clean_end_promises_nothing_about_a_later_term() {
+fn clean_shutdown_record_does_not_cover_later_term() {
     let machine = Machine::new();
-    let mut first = led(&machine, Memory, 1);
+    let mut first = open_leader(&machine, Memory, 1);
     fill(&mut first.store, 3, 10);
     common::close_clean(first.store).expect("closes");
     machine.power_cut(Granularity::Word, |_, _| false);
-    let second = led(&machine, Memory, 2);
+    let second = open_leader(&machine, Memory, 2);
     assert!(second.recovered.ended_clean && second.recovered.new_generation.is_none());
     assert_eq!(second.records.len(), 5);
     drop(second);
     // Everything of the second leadership is lost, and the log ends with the mark of the first.
     machine.power_cut(Granularity::Word, |_, _| false);
-    let third = led(&machine, Memory, 3);
+    let third = open_leader(&machine, Memory, 3);
     assert!(!third.recovered.ended_clean);
     assert_eq!(third.recovered.new_generation, Some(Generation(1)));
 }
 
 #[test]
-fn a_failed_sync_ends_the_store_and_says_why() {
+fn failed_sync_fails_store_until_restart() {
     let machine = Machine::new();
-    let Led { mut store, .. } = led(&machine, Durable, 1);
+    let OpenStore { mut store, .. } = open_leader(&machine, Durable, 1);
     let records = fill(&mut store, 2, 10);
     machine.fail_syncs(true);
     assert!(matches!(store.sync(), Err(AppendError::Failed(_))));
@@ -473,24 +490,24 @@ fn a_failed_sync_ends_the_store_and_says_why() {
     assert_eq!(store.last(), records[1].stamp);
     drop(store);
     assert_eq!(
-        led(&machine, Durable, 1).records.len(),
+        open_leader(&machine, Durable, 1).records.len(),
         3,
         "a restart goes on"
     );
 }
 
 #[test]
-fn what_a_failed_sync_left_in_the_cache_is_written_again_before_it_is_promised() {
+fn restart_rewrites_data_left_cached_by_failed_sync() {
     for (durability, in_background) in [(Durable, false), (Memory, false), (Memory, true)] {
         let machine = Machine::new();
-        let Led { mut store, .. } = led(&machine, durability, 1);
+        let OpenStore { mut store, .. } = open_leader(&machine, durability, 1);
         let before = fill(&mut store, 30, 500).len();
         machine.fail_syncs(true);
         assert!(matches!(store.sync(), Err(AppendError::Failed(_))));
         machine.fail_syncs(false);
         drop(store);
 
-        let mut store = led(&machine, durability, 1).store;
+        let mut store = open_leader(&machine, durability, 1).store;
         if in_background {
             store.start_sync().expect("the disk is sound");
             let synced = store.poll_sync().expect("it has ended");
@@ -500,16 +517,16 @@ fn what_a_failed_sync_left_in_the_cache_is_written_again_before_it_is_promised()
         }
         drop(store);
         machine.power_cut(Granularity::Word, |_, _| false);
-        let found = led(&machine, durability, 2).records;
+        let found = open_leader(&machine, durability, 2).records;
         assert!(found.len() > before, "{} of {before}", found.len());
     }
 }
 
 #[test]
-fn a_sync_in_the_background_covers_what_was_there_when_it_began() {
+fn background_sync_covers_records_appended_before_it() {
     let machine = Machine::new();
     machine.set_sync_polls(2);
-    let Led { mut store, .. } = led(&machine, Memory, 1);
+    let OpenStore { mut store, .. } = open_leader(&machine, Memory, 1);
     let before = fill(&mut store, 20, 500).len();
     store.start_sync().expect("the disk is sound");
     fill(&mut store, 3, 500);
@@ -520,15 +537,15 @@ fn a_sync_in_the_background_covers_what_was_there_when_it_began() {
     assert!(store.poll_sync().is_none(), "it is told once");
     drop(store);
     machine.power_cut(Granularity::Word, |_, _| false);
-    let records = led(&machine, Memory, 2).records;
+    let records = open_leader(&machine, Memory, 2).records;
     assert_eq!(records.len(), before + 1, "and the term");
 }
 
 #[test]
-fn a_sync_that_is_asked_for_during_another_one_follows_it() {
+fn sync_requested_during_another_is_queued() {
     let machine = Machine::new();
     machine.set_sync_polls(1);
-    let Led { mut store, .. } = led(&machine, Memory, 1);
+    let OpenStore { mut store, .. } = open_leader(&machine, Memory, 1);
     for _ in 0..3 {
         fill(&mut store, 1, 10);
         store.start_sync().expect("the disk is sound");
@@ -541,10 +558,10 @@ fn a_sync_that_is_asked_for_during_another_one_follows_it() {
 }
 
 #[test]
-fn a_failed_sync_in_the_background_ends_the_store() {
+fn failed_background_sync_fails_store() {
     let machine = Machine::new();
     machine.set_sync_polls(1);
-    let Led { mut store, .. } = led(&machine, Memory, 1);
+    let OpenStore { mut store, .. } = open_leader(&machine, Memory, 1);
     fill(&mut store, 2, 10);
     machine.fail_syncs(true);
     store.start_sync().expect("it only begins");
@@ -557,10 +574,10 @@ fn a_failed_sync_in_the_background_ends_the_store() {
 }
 
 #[test]
-fn a_sync_waits_for_the_one_in_the_background_and_shares_its_fate() {
+fn sync_waits_for_background_sync_and_shares_its_result() {
     let machine = Machine::new();
     machine.set_sync_polls(1000);
-    let Led { mut store, .. } = led(&machine, Memory, 1);
+    let OpenStore { mut store, .. } = open_leader(&machine, Memory, 1);
     fill(&mut store, 2, 10);
     store.start_sync().expect("it only begins");
     fill(&mut store, 2, 10);
@@ -574,24 +591,27 @@ fn a_sync_waits_for_the_one_in_the_background_and_shares_its_fate() {
 }
 
 #[test]
-fn durable_mode_takes_over_what_memory_mode_left_in_the_cache() {
+fn durable_mode_syncs_records_cached_by_memory_mode() {
     let machine = Machine::new();
-    let before = fill(&mut led(&machine, Memory, 1).store, 30, 500);
+    let before = fill(&mut open_leader(&machine, Memory, 1).store, 30, 500);
     machine.kill();
-    let mut second = led(&machine, Durable, 1);
+    let mut second = open_leader(&machine, Durable, 1);
     assert_eq!(second.records.len(), before.len() + 1);
     drop(second.store.sync());
     machine.power_cut(Granularity::Word, |_, _| false);
-    assert_eq!(led(&machine, Durable, 2).records.len(), before.len() + 2);
+    assert_eq!(
+        open_leader(&machine, Durable, 2).records.len(),
+        before.len() + 2
+    );
 }
 
 #[test]
-fn a_killed_process_gets_errors() {
+fn killed_process_gets_errors() {
     let machine = Machine::new();
-    let Led { mut store, .. } = led(&machine, Durable, 1);
+    let OpenStore { mut store, .. } = open_leader(&machine, Durable, 1);
     machine.kill();
     assert!(matches!(store.sync(), Err(AppendError::Failed(_))));
     machine.kill_after(0);
-    let error = lead(machine.disk(), options(Durable, 1)).err();
+    let error = try_open_leader(machine.disk(), options(Durable, 1)).err();
     assert!(matches!(error, Some(Error::Open(_))));
 }

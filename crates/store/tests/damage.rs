@@ -4,11 +4,12 @@
 use plurix_store::simulated::{Granularity, Machine};
 use plurix_store::{FORMAT_VERSION, NewerVersion, OpenError, ReplayError, Store};
 use plurix_wire::Durability::{Durable, Memory};
-use plurix_wire::record::Record;
+use plurix_wire::wal_record::Record;
 use proptest::prelude::*;
 
 use crate::common::{
-    Error, FIRST, Led, assert_matches, copy, fill, lead, led, left, mix, options, replay,
+    Error, FIRST_SEGMENT, OpenStore, assert_matches, clone_machine, fill, left_record, mix,
+    open_leader, options, replay, try_open_leader,
 };
 
 const SECOND: &str = "log/0000000000000002.log";
@@ -17,12 +18,15 @@ const SECOND: &str = "log/0000000000000002.log";
 /// anything was.
 fn small_log(durable: bool) -> (Machine, Vec<Record>) {
     let machine = Machine::new();
-    let Led { mut store, .. } = led(&machine, if durable { Durable } else { Memory }, 1);
+    let OpenStore { mut store, .. } =
+        open_leader(&machine, if durable { Durable } else { Memory }, 1);
     fill(&mut store, 10, 700);
     if durable {
         store.sync().expect("the disk is sound");
     }
-    store.append(&left(store.last())).expect("there is room");
+    store
+        .append(&left_record(store.last()))
+        .expect("there is room");
     fill(&mut store, 4, 50);
     drop(store);
     machine.kill();
@@ -38,17 +42,19 @@ fn read(machine: &Machine, boot: u8) -> Result<(plurix_store::Recovered, Vec<Rec
 }
 
 /// Whether the error names `file`, and for damage in a segment a place that is not behind `bit`.
-fn names(error: &Error, file: &str, bit: u64) -> bool {
+fn locates_damage(error: &Error, file: &str, bit: u64) -> bool {
     let path = std::path::Path::new("simulated:").join(file);
     match error {
-        Error::Replay(ReplayError::Damaged { file, at, .. }) => *file == path && *at <= bit / 8,
+        Error::Replay(ReplayError::Damaged { file, offset, .. }) => {
+            *file == path && *offset <= bit / 8
+        }
         Error::Open(OpenError::IdentityDamaged { file, .. }) => *file == path,
         _ => false,
     }
 }
 
 /// The bytes of a file in which every bit means something: the file without its zero tail.
-fn used(machine: &Machine, file: &str) -> u64 {
+fn used_bytes(machine: &Machine, file: &str) -> u64 {
     let bytes = machine.bytes(file).expect("the file is there");
     bytes
         .iter()
@@ -60,15 +66,18 @@ fn used(machine: &Machine, file: &str) -> u64 {
 const NEWER: u32 = FORMAT_VERSION + 1;
 
 #[test]
-fn on_the_same_boot_every_flipped_bit_is_reported_with_its_place() {
+fn same_boot_bit_flip_is_reported_with_location() {
     let (machine, records) = small_log(false);
-    for file in ["cluster", FIRST, SECOND] {
-        let used = used(&machine, file);
+    for file in ["cluster", FIRST_SEGMENT, SECOND] {
+        let used = used_bytes(&machine, file);
         for bit in 0..used * 8 {
-            let machine = copy(&machine);
+            let machine = clone_machine(&machine);
             machine.flip_bit(file, bit);
             match read(&machine, 1) {
-                Err(error) => assert!(names(&error, file, bit), "{file} bit {bit}: {error:?}"),
+                Err(error) => assert!(
+                    locates_damage(&error, file, bit),
+                    "{file} bit {bit}: {error:?}"
+                ),
                 // The head of a segment has a few bytes that no version has used.
                 Ok((_, read)) => panic!("{file} bit {bit} was not noticed: {}", read == records),
             }
@@ -77,42 +86,46 @@ fn on_the_same_boot_every_flipped_bit_is_reported_with_its_place() {
 }
 
 #[test]
-fn after_a_power_cut_a_flipped_bit_is_reported_or_cuts_off_what_was_not_promised() {
+fn bit_flip_after_reboot_is_reported_or_truncates_unsynced_tail() {
     let (machine, records) = small_log(true);
-    let promised = 11;
-    let mut cut_off = 0;
-    for file in [FIRST, SECOND] {
-        for bit in (0..used(&machine, file) * 8).step_by(3) {
-            let machine = copy(&machine);
+    let durable = 11;
+    let mut truncated = 0;
+    for file in [FIRST_SEGMENT, SECOND] {
+        for bit in (0..used_bytes(&machine, file) * 8).step_by(3) {
+            let machine = clone_machine(&machine);
             machine.flip_bit(file, bit);
             match read(&machine, 2) {
-                Err(error) => assert!(names(&error, file, bit), "{file} bit {bit}: {error:?}"),
+                Err(error) => assert!(
+                    locates_damage(&error, file, bit),
+                    "{file} bit {bit}: {error:?}"
+                ),
                 Ok((recovered, read)) => {
                     let torn = recovered.torn.expect("a flipped bit is noticed");
                     assert_eq!(torn.file, std::path::Path::new("simulated:").join(file));
-                    assert!(read.len() >= promised, "{file} bit {bit}: {}", read.len());
+                    assert!(read.len() >= durable, "{file} bit {bit}: {}", read.len());
                     assert_eq!(read, records[..read.len()]);
-                    cut_off += 1;
+                    truncated += 1;
                 }
             }
         }
     }
-    assert!(cut_off > 100, "{cut_off}");
+    assert!(truncated > 100, "{truncated}");
 }
 
 #[test]
-fn a_flipped_bit_behind_the_log_changes_nothing_or_is_reported() {
+fn bit_flip_past_end_of_log_is_harmless_or_reported() {
     let (machine, records) = small_log(false);
-    let end = used(&machine, SECOND).next_multiple_of(8) * 8;
+    let end = used_bytes(&machine, SECOND).next_multiple_of(8) * 8;
     for bit in end..end + 1024 {
-        let machine = copy(&machine);
+        let machine = clone_machine(&machine);
         machine.flip_bit(SECOND, bit);
         match read(&machine, 1) {
-            Err(error) => assert!(names(&error, SECOND, bit), "bit {bit}: {error:?}"),
+            Err(error) => assert!(locates_damage(&error, SECOND, bit), "bit {bit}: {error:?}"),
             Ok((_, read)) => assert_eq!(read, records),
         }
         // What was there is cleared, so that the log can go on over it.
-        if let Ok(Led { mut store, .. }) = lead(machine.disk(), options(Memory, 1)) {
+        if let Ok(OpenStore { mut store, .. }) = try_open_leader(machine.disk(), options(Memory, 1))
+        {
             let more = fill(&mut store, 2, 5);
             drop(store);
             let (_, read) = read(&machine, 1).expect("nothing is left of the flipped bit");
@@ -122,13 +135,13 @@ fn a_flipped_bit_behind_the_log_changes_nothing_or_is_reported() {
 }
 
 #[test]
-fn a_block_that_was_synced_and_is_lost_is_damage_on_every_boot() {
+fn lost_synced_block_is_reported_on_every_boot() {
     let (machine, _) = small_log(true);
-    let mut bytes = machine.bytes(FIRST).expect("it is there");
+    let mut bytes = machine.bytes(FIRST_SEGMENT).expect("it is there");
     bytes[4096..].fill(0);
-    machine.put(FIRST, bytes);
+    machine.put(FIRST_SEGMENT, bytes);
     for boot in [1, 2] {
-        let error = read(&copy(&machine), boot).err();
+        let error = read(&clone_machine(&machine), boot).err();
         assert!(
             matches!(&error, Some(Error::Replay(ReplayError::Damaged { .. }))),
             "boot {boot}: {error:?}"
@@ -137,11 +150,11 @@ fn a_block_that_was_synced_and_is_lost_is_damage_on_every_boot() {
 }
 
 #[test]
-fn a_segment_begun_behind_one_that_is_not_sealed_is_reported() {
+fn started_segment_after_unsealed_segment_is_reported() {
     let (machine, _) = small_log(false);
-    let mut first = machine.bytes(FIRST).expect("it is there");
+    let mut first = machine.bytes(FIRST_SEGMENT).expect("it is there");
     first[120..128].fill(0);
-    machine.put(FIRST, first);
+    machine.put(FIRST_SEGMENT, first);
     let mut second = machine.bytes(SECOND).expect("it is there");
     second[128..].fill(0);
     machine.put(SECOND, second);
@@ -153,11 +166,11 @@ fn a_segment_begun_behind_one_that_is_not_sealed_is_reported() {
 fn every_truncation_is_reported() {
     let (machine, _) = small_log(true);
     for boot in [1, 2] {
-        for file in [FIRST, SECOND, "cluster"] {
-            let whole = machine.bytes(file).expect("it is there");
-            for length in (0..whole.len()).step_by(if file == "cluster" { 1 } else { 61 }) {
-                let machine = copy(&machine);
-                machine.put(file, whole[..length].to_vec());
+        for file in [FIRST_SEGMENT, SECOND, "cluster"] {
+            let intact = machine.bytes(file).expect("it is there");
+            for length in (0..intact.len()).step_by(if file == "cluster" { 1 } else { 61 }) {
+                let machine = clone_machine(&machine);
+                machine.put(file, intact[..length].to_vec());
                 let error = read(&machine, boot).err();
                 let reported = matches!(
                     error,
@@ -173,12 +186,12 @@ fn every_truncation_is_reported() {
 }
 
 #[test]
-fn a_missing_file_is_reported() {
+fn missing_file_is_reported() {
     let (machine, _) = small_log(true);
     for boot in [1, 2] {
         // Also the last one: the segment before it says that it was sealed.
-        for file in [FIRST, SECOND] {
-            let machine = copy(&machine);
+        for file in [FIRST_SEGMENT, SECOND] {
+            let machine = clone_machine(&machine);
             machine.remove(file);
             let Err(Error::Replay(ReplayError::Missing { file: named, .. })) = read(&machine, boot)
             else {
@@ -187,8 +200,8 @@ fn a_missing_file_is_reported() {
             assert_eq!(named, std::path::Path::new("simulated:").join(file));
         }
     }
-    let no_segments = copy(&machine);
-    no_segments.remove(FIRST);
+    let no_segments = clone_machine(&machine);
+    no_segments.remove(FIRST_SEGMENT);
     no_segments.remove(SECOND);
     let error = read(&no_segments, 1).err();
     assert_matches!(error, Some(Error::Replay(ReplayError::Missing { .. })));
@@ -198,20 +211,20 @@ fn a_missing_file_is_reported() {
 }
 
 #[test]
-fn a_segment_in_anothers_place_is_reported() {
+fn misplaced_segment_is_reported() {
     let (machine, _) = small_log(true);
     let second = machine.bytes(SECOND).expect("it is there");
-    let twice = copy(&machine);
-    twice.put(FIRST, second.clone());
+    let duplicated = clone_machine(&machine);
+    duplicated.put(FIRST_SEGMENT, second.clone());
     assert_matches!(
-        read(&twice, 1).err(),
+        read(&duplicated, 1).err(),
         Some(Error::Replay(ReplayError::Foreign { .. }))
     );
 
     let foreign = Machine::new();
     let mut other = options(Memory, 1);
     other.cluster = plurix_wire::ClusterId([2; 16]);
-    drop(lead(foreign.disk(), other));
+    drop(try_open_leader(foreign.disk(), other));
     foreign.put(SECOND, second);
     let error = read(&foreign, 1).err();
     // Segment 1 is not sealed, so its own end is looked behind.
@@ -219,9 +232,9 @@ fn a_segment_in_anothers_place_is_reported() {
 }
 
 #[test]
-fn a_newer_version_is_told_from_damage() {
+fn newer_version_is_distinguished_from_damage() {
     let (machine, _) = small_log(true);
-    let newer = copy(&machine);
+    let newer = clone_machine(&machine);
     let mut bytes = newer.bytes(SECOND).expect("it is there");
     bytes[8] = NEWER as u8;
     let mut hasher = crc32fast::Hasher::new();
@@ -257,28 +270,34 @@ fn a_newer_version_is_told_from_damage() {
 }
 
 #[test]
-fn a_power_cut_during_the_repair_of_another_changes_nothing() {
+fn power_failure_during_repair_does_not_change_result() {
     for seed in 0..100 {
         let machine = Machine::new();
-        let Led { mut store, .. } = led(&machine, Durable, 1);
+        let OpenStore { mut store, .. } = open_leader(&machine, Durable, 1);
         fill(&mut store, 8, 700);
         store.sync().expect("the disk is sound");
         fill(&mut store, 25, 700);
         drop(store);
-        machine.power_cut(Granularity::Word, |_, at| {
-            !mix(seed, at).is_multiple_of(100)
+        machine.power_cut(Granularity::Word, |_, offset| {
+            !mix(seed, offset).is_multiple_of(100)
         });
-        let undisturbed = copy(&machine);
-        let (_, whole) = read(&undisturbed, 2).expect("it is only torn");
+        let reference = clone_machine(&machine);
+        let (_, intact) = read(&reference, 2).expect("it is only torn");
         // The last steps remove segments, the many before them clear words.
-        for back in (0..8).chain([100, 500, 900]) {
-            let machine = copy(&machine);
-            machine.kill_after(undisturbed.steps().saturating_sub(back));
+        for steps_early in (0..8).chain([100, 500, 900]) {
+            let machine = clone_machine(&machine);
+            machine.kill_after(reference.steps().saturating_sub(steps_early));
             drop(read(&machine, 2));
-            machine.power_cut(Granularity::Word, |_, at| mix(!seed, at).is_multiple_of(2));
-            let (_, again) = read(&machine, 3)
-                .unwrap_or_else(|error| panic!("seed {seed}, {back} steps early: {error:?}"));
-            assert_eq!(whole, again, "seed {seed}, {back} steps early");
+            machine.power_cut(Granularity::Word, |_, offset| {
+                mix(!seed, offset).is_multiple_of(2)
+            });
+            let (_, after_crash) = read(&machine, 3).unwrap_or_else(|error| {
+                panic!("seed {seed}, {steps_early} steps early: {error:?}")
+            });
+            assert_eq!(
+                intact, after_crash,
+                "seed {seed}, {steps_early} steps early"
+            );
         }
     }
 }
@@ -287,29 +306,29 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn garbage_in_place_of_a_file_never_panics(
+    fn file_replaced_by_garbage_never_panics(
         which in 0..3_usize,
         garbage in proptest::collection::vec(any::<u8>(), 0..20_000),
         same_boot: bool,
     ) {
         let (machine, _) = small_log(true);
-        machine.put(["cluster", FIRST, SECOND][which], garbage);
+        machine.put(["cluster", FIRST_SEGMENT, SECOND][which], garbage);
         let loaded = read(&machine, 2 - u8::from(same_boot)).is_ok();
         prop_assert!(!loaded);
     }
 
     #[test]
-    fn garbage_written_over_the_log_is_reported_or_cut_off(
+    fn garbage_in_log_is_reported_or_truncated(
         second: bool,
-        at in 0..8100_usize,
+        offset in 0..8100_usize,
         garbage in proptest::collection::vec(any::<u8>(), 1..3000),
         same_boot: bool,
     ) {
         let (machine, records) = small_log(true);
-        let file = if second { SECOND } else { FIRST };
+        let file = if second { SECOND } else { FIRST_SEGMENT };
         let mut bytes = machine.bytes(file).expect("it is there");
-        let end = (at + garbage.len()).min(bytes.len());
-        bytes[at..end].copy_from_slice(&garbage[..end - at]);
+        let end = (offset + garbage.len()).min(bytes.len());
+        bytes[offset..end].copy_from_slice(&garbage[..end - offset]);
         machine.put(file, bytes);
         if let Ok((_, read)) = read(&machine, 2 - u8::from(same_boot)) {
             prop_assert!(read.len() >= 11);

@@ -12,7 +12,7 @@ use plurix_store::{Disk, FORMAT_VERSION, Options, RealDisk};
 use plurix_wire::{CheckpointStrategy, Compression, Durability};
 
 use crate::common::options;
-use crate::common::player::{Player, Restored, restore};
+use crate::common::test_leader::{Restored, TestLeader, restore};
 
 /// How the pages of the fixture's images are stored, one run of the page server after the other.
 const COMPRESSIONS: [Compression; 3] = [Compression::None, Compression::Lz4, Compression::Zstd];
@@ -24,12 +24,12 @@ const STRATEGIES: [CheckpointStrategy; 3] = [
     CheckpointStrategy::Log,
 ];
 
-fn fixture(version: u32, ending: &str) -> PathBuf {
+fn fixture(version: u32, extension: &str) -> PathBuf {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
-    directory.join(format!("version-{version}.{ending}"))
+    directory.join(format!("version-{version}.{extension}"))
 }
 
-fn wished(compression: Compression) -> Options {
+fn fixture_options(compression: Compression) -> Options {
     Options {
         compression,
         ..options(Durability::Memory, 1)
@@ -39,7 +39,7 @@ fn wished(compression: Compression) -> Options {
 /// Everything that a store says of itself when it is opened, for people and for comparison.
 fn describe<D: Disk>(restored: &Restored<D>) -> String {
     let mut text = String::new();
-    let mut line = |said: String| writeln!(text, "{said}").expect("a string takes everything");
+    let mut line = |entry: String| writeln!(text, "{entry}").expect("a string takes everything");
     let last = restored.last;
     let (generation, term, number) = (last.generation.0, last.term.0, last.number.0);
     line(format!(
@@ -53,16 +53,12 @@ fn describe<D: Disk>(restored: &Restored<D>) -> String {
         line(format!(
             "checkpoint {} of commit {}, {}: {} pages, {} changed, {} carried, images {:?}",
             checkpoint.id.0,
-            checkpoint.cut.number.0,
+            checkpoint.stamp.number.0,
             checkpoint.origin.name(),
             checkpoint.pages,
             checkpoint.changed,
-            checkpoint.carried,
-            checkpoint
-                .images
-                .iter()
-                .map(|image| image.0)
-                .collect::<Vec<_>>()
+            checkpoint.compacted,
+            checkpoint.files.iter().map(|id| id.0).collect::<Vec<_>>()
         ));
     }
     for (page, bytes) in &restored.heap {
@@ -74,12 +70,12 @@ fn describe<D: Disk>(restored: &Restored<D>) -> String {
 /// A name and bytes, each behind its length.
 fn pack(files: &[(String, Vec<u8>)]) -> Vec<u8> {
     let mut packed = Vec::new();
-    for part in files
+    for field in files
         .iter()
         .flat_map(|(name, bytes)| [name.as_bytes(), bytes])
     {
-        packed.extend_from_slice(&(part.len() as u32).to_le_bytes());
-        packed.extend_from_slice(part);
+        packed.extend_from_slice(&(field.len() as u32).to_le_bytes());
+        packed.extend_from_slice(field);
     }
     zstd::encode_all(&packed[..], 19).expect("memory takes everything")
 }
@@ -87,16 +83,16 @@ fn pack(files: &[(String, Vec<u8>)]) -> Vec<u8> {
 fn unpack(packed: &[u8]) -> Vec<(String, Vec<u8>)> {
     let packed = zstd::decode_all(packed).unwrap();
     let mut rest = &packed[..];
-    let mut part = || {
-        let (length, behind) = rest.split_first_chunk::<4>()?;
-        let (part, behind) = behind.split_at(u32::from_le_bytes(*length) as usize);
-        rest = behind;
-        Some(part.to_vec())
+    let mut next_field = || {
+        let (length, tail) = rest.split_first_chunk::<4>()?;
+        let (field, tail) = tail.split_at(u32::from_le_bytes(*length) as usize);
+        rest = tail;
+        Some(field.to_vec())
     };
     let mut files = Vec::new();
-    while let Some(name) = part() {
+    while let Some(name) = next_field() {
         let name = String::from_utf8(name).expect("a name is text");
-        files.push((name, part().expect("a name has bytes behind it")));
+        files.push((name, next_field().expect("a name has bytes behind it")));
     }
     files
 }
@@ -118,38 +114,42 @@ fn expected(version: u32) -> String {
 }
 
 fn open(directory: &tempfile::TempDir) -> Restored<RealDisk> {
-    restore(RealDisk::new(directory.path()), wished(Compression::None)).unwrap()
+    restore(
+        RealDisk::new(directory.path()),
+        fixture_options(Compression::None),
+    )
+    .unwrap()
 }
 
 #[test]
-fn a_store_of_each_version_holds_what_was_written() {
-    (1..=FORMAT_VERSION).for_each(holds_what_was_written);
+fn reads_fixture_of_every_format_version() {
+    (1..=FORMAT_VERSION).for_each(check_fixture);
 }
 
-fn holds_what_was_written(version: u32) {
+fn check_fixture(version: u32) {
     let directory = copy(version);
     let restored = open(&directory);
-    assert_eq!(restored.passed_over, 0);
+    assert_eq!(restored.skipped, 0);
     assert_eq!(describe(&restored), expected(version));
     // It can be led on, and read again.
-    let mut player = Player::lead(restored, 5).unwrap();
+    let mut leader = TestLeader::start(restored, 5).unwrap();
     for strategy in STRATEGIES {
-        player.commits(1);
-        player.checkpoint(strategy).unwrap();
+        leader.append_commits(1);
+        leader.checkpoint(strategy).unwrap();
     }
-    let heap = player.visible();
-    drop(player);
+    let heap = leader.nonzero_pages();
+    drop(leader);
     assert!(open(&directory).heap == heap);
 }
 
 #[test]
-fn its_older_manifest_and_checkpoint_lead_to_the_same_heap() {
-    let whole = open(&copy(FORMAT_VERSION));
+fn fallback_manifest_and_checkpoint_yield_same_heap() {
+    let intact = open(&copy(FORMAT_VERSION));
     for damaged in ["manifest.0", "manifest.1", "newest image"] {
         let directory = copy(FORMAT_VERSION);
         let path = match damaged {
             "newest image" => {
-                let newest = whole.store.checkpoints().last().unwrap().id.0;
+                let newest = intact.store.checkpoints().last().unwrap().id.0;
                 directory.path().join(format!("images/{newest:010}.image"))
             }
             manifest => directory.path().join(manifest),
@@ -159,28 +159,28 @@ fn its_older_manifest_and_checkpoint_lead_to_the_same_heap() {
         bytes[middle] ^= 1;
         fs::write(&path, bytes).unwrap();
         let restored = open(&directory);
-        assert_eq!(restored.passed_over, 1, "{damaged}");
-        assert!(restored.heap == whole.heap, "{damaged}");
+        assert_eq!(restored.skipped, 1, "{damaged}");
+        assert!(restored.heap == intact.heap, "{damaged}");
     }
 }
 
 /// Runs of a page server, one for each compression, that leave a log behind their last checkpoint.
-fn make() -> Machine {
+fn build_fixture() -> Machine {
     let machine = Machine::new();
     for (seed, compression) in (1..).zip(COMPRESSIONS) {
-        let restored = restore(machine.disk(), wished(compression)).unwrap();
-        let mut player = Player::lead(restored, seed).unwrap();
-        player.pages = 200;
+        let restored = restore(machine.disk(), fixture_options(compression)).unwrap();
+        let mut leader = TestLeader::start(restored, seed).unwrap();
+        leader.pages = 200;
         for round in 0..CHECKPOINTS {
-            player.commits(4);
-            player.line(round as u8 + 1);
-            player.checkpoint(STRATEGIES[round % 3]).unwrap();
+            leader.append_commits(4);
+            leader.append_team_checkpoint(round as u8 + 1);
+            leader.checkpoint(STRATEGIES[round % 3]).unwrap();
         }
         if seed == COMPRESSIONS.len() as u64 {
-            player.line(99);
-            player.commits(40);
+            leader.append_team_checkpoint(99);
+            leader.append_commits(40);
         }
-        drop(player);
+        drop(leader);
         machine.kill();
     }
     machine
@@ -189,7 +189,7 @@ fn make() -> Machine {
 #[test]
 #[ignore = "writes the fixture of the newest version anew"]
 fn not_a_test_write_the_fixture() {
-    let machine = make();
+    let machine = build_fixture();
     let names = machine.names().into_iter();
     let files: Vec<_> = names
         .map(|name| {
@@ -197,9 +197,12 @@ fn not_a_test_write_the_fixture() {
             (name, bytes)
         })
         .collect();
-    let restored = restore(machine.disk(), wished(Compression::None)).unwrap();
+    let restored = restore(machine.disk(), fixture_options(Compression::None)).unwrap();
     let newest = restored.store.checkpoints().last().unwrap();
-    assert!(newest.images.len() > 20 && newest.carried > 0, "{newest:?}");
+    assert!(
+        newest.files.len() > 20 && newest.compacted > 0,
+        "{newest:?}"
+    );
     fs::write(fixture(FORMAT_VERSION, "zst"), pack(&files)).unwrap();
     fs::write(fixture(FORMAT_VERSION, "txt"), describe(&restored)).unwrap();
 }

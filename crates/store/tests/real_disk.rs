@@ -4,12 +4,14 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use plurix_store::{OpenError, Options, RealDisk, Space, Store};
+use plurix_store::{LogSpace, OpenError, Options, RealDisk, Store};
 use plurix_wire::Durability::{Durable, Memory};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
 
-use crate::common::{self, Error, Led, assert_matches, commit, fill, lead, options, replay};
+use crate::common::{
+    self, Error, OpenStore, assert_matches, commit, fill, options, replay, try_open_leader,
+};
 
 fn directory() -> tempfile::TempDir {
     tempfile::tempdir().expect("a temporary directory can be made")
@@ -20,16 +22,16 @@ fn directory() -> tempfile::TempDir {
     clippy::disallowed_methods,
     reason = "the thread that prepares segments is real"
 )]
-fn settle(store: &mut Store<RealDisk>, now: Duration) {
+fn wait_for_segment(store: &mut Store<RealDisk>, now: Duration) {
     store.maintain(now);
-    while matches!(store.maintain(now), Space::Preparing) {
+    while matches!(store.maintain(now), LogSpace::Preparing) {
         std::thread::sleep(Duration::from_millis(1));
     }
 }
 
-fn fill_and_settle(store: &mut Store<RealDisk>, count: usize) {
+fn append_commits(store: &mut Store<RealDisk>, count: usize) {
     for _ in 0..count {
-        settle(store, Duration::ZERO);
+        wait_for_segment(store, Duration::ZERO);
         store
             .append(&commit(store.last(), 900, 5))
             .expect("there is room");
@@ -37,31 +39,32 @@ fn fill_and_settle(store: &mut Store<RealDisk>, count: usize) {
 }
 
 #[test]
-fn what_was_appended_is_replayed_in_both_modes() {
+fn appended_records_are_replayed_in_both_modes() {
     for durability in [Memory, Durable] {
         let directory = directory();
         let path = directory.path().join("a/b");
         let disk = || RealDisk::new(&path);
-        let Led { mut store, .. } = lead(disk(), options(durability, 1)).expect("leads");
-        fill_and_settle(&mut store, 40);
+        let OpenStore { mut store, .. } =
+            try_open_leader(disk(), options(durability, 1)).expect("leads");
+        append_commits(&mut store, 40);
         assert_eq!(store.sync().expect("the disk is sound").0, 40);
-        fill_and_settle(&mut store, 3);
+        append_commits(&mut store, 3);
         drop(store);
 
-        let led = lead(disk(), options(durability, 1)).expect("leads");
-        assert_eq!(led.recovered.last.number.0, 43);
-        assert!(led.recovered.same_boot && !led.recovered.ended_clean);
-        assert_eq!(led.recovered.torn, None);
-        common::close_clean(led.store).expect("closes");
+        let leader = try_open_leader(disk(), options(durability, 1)).expect("leads");
+        assert_eq!(leader.recovered.last.number.0, 43);
+        assert!(leader.recovered.same_boot && !leader.recovered.ended_clean);
+        assert_eq!(leader.recovered.torn, None);
+        common::close_clean(leader.store).expect("closes");
 
-        let led = lead(disk(), options(durability, 2)).expect("leads");
-        assert!(led.recovered.ended_clean && led.recovered.new_generation.is_none());
-        assert_eq!(led.records.len(), 46, "43 commits, 2 terms, 1 end");
+        let leader = try_open_leader(disk(), options(durability, 2)).expect("leads");
+        assert!(leader.recovered.ended_clean && leader.recovered.new_generation.is_none());
+        assert_eq!(leader.records.len(), 46, "43 commits, 2 terms, 1 end");
     }
 }
 
 #[test]
-fn a_sync_in_the_background_covers_retired_segments_and_wakes_who_waits() {
+fn background_sync_covers_retired_segments_and_wakes_caller() {
     for durability in [Memory, Durable] {
         let directory = directory();
         let (wake, woken) = std::sync::mpsc::channel();
@@ -69,10 +72,11 @@ fn a_sync_in_the_background_covers_retired_segments_and_wakes_who_waits() {
             // Nobody listens any more when the store is dropped.
             let _ = wake.send(());
         });
-        let Led { mut store, .. } = lead(disk, options(durability, 1)).expect("leads");
-        fill_and_settle(&mut store, 30);
+        let OpenStore { mut store, .. } =
+            try_open_leader(disk, options(durability, 1)).expect("leads");
+        append_commits(&mut store, 30);
         store.start_sync().expect("the log is open");
-        fill_and_settle(&mut store, 10);
+        append_commits(&mut store, 10);
         let synced = loop {
             woken.recv().expect("every end of a sync wakes");
             if let Some(synced) = store.poll_sync() {
@@ -93,24 +97,25 @@ fn large_commits_fit_the_default_segments() {
         commit_bytes_max: 16 << 20,
         ..options(Memory, 1)
     };
-    let Led { store, .. } =
-        lead(RealDisk::new(directory.path().join("s")), options).expect("leads");
-    assert!(store.room() > 60 << 20);
+    let OpenStore { store, .. } =
+        try_open_leader(RealDisk::new(directory.path().join("s")), options).expect("leads");
+    assert!(store.commit_capacity() > 60 << 20);
 }
 
 #[test]
-fn a_second_opener_is_told_who_holds_the_directory() {
+fn second_open_reports_pid_of_lock_holder() {
     let directory = directory();
     let path = directory.path().join("s");
-    let first = lead(RealDisk::new(&path), options(Memory, 1)).expect("leads");
-    match lead(RealDisk::new(&path), options(Memory, 1)).err() {
+    let first = try_open_leader(RealDisk::new(&path), options(Memory, 1)).expect("leads");
+    match try_open_leader(RealDisk::new(&path), options(Memory, 1)).err() {
         Some(Error::Open(OpenError::Locked { directory, pid })) => {
             assert_eq!((directory, pid), (path.clone(), Some(std::process::id())));
         }
         other => panic!("{other:?}"),
     }
     drop(first);
-    lead(RealDisk::new(&path), options(Memory, 1)).expect("the lock ends with its holder");
+    try_open_leader(RealDisk::new(&path), options(Memory, 1))
+        .expect("the lock ends with its holder");
 }
 
 /// A copy of the descriptor of an open file, such as a process has that is just being started.
@@ -127,61 +132,63 @@ fn inherited(path: &Path) -> rustix::io::Result<OwnedFd> {
 
 /// Whoever clears old files away takes such a lock first, and leaves out what is locked.
 #[test]
-fn the_directory_is_locked_as_long_as_the_heap_lives() {
+fn directory_is_locked_while_store_is_open() {
     let directory = directory();
     let is_free = || {
         let opened = std::fs::File::open(directory.path()).expect("it is there");
         flock(opened, FlockOperation::NonBlockingLockExclusive).is_ok()
     };
-    let led = lead(RealDisk::new(directory.path()), options(Memory, 1)).expect("leads");
+    let leader =
+        try_open_leader(RealDisk::new(directory.path()), options(Memory, 1)).expect("leads");
     assert!(!is_free());
-    drop(led);
+    drop(leader);
     assert!(is_free());
 }
 
 #[test]
-fn the_lock_ends_although_a_process_is_being_started() {
+fn lock_is_released_despite_inherited_descriptor() {
     let directory = directory();
     let path = directory.path().canonicalize().expect("is there").join("s");
-    let first = lead(RealDisk::new(&path), options(Memory, 1)).expect("leads");
+    let first = try_open_leader(RealDisk::new(&path), options(Memory, 1)).expect("leads");
     let Ok(_inherited) = inherited(&path.join("lock")) else {
         plurix_skip::skip("pidfd_getfd", "the system call is not allowed");
         return;
     };
     drop(first);
-    lead(RealDisk::new(&path), options(Memory, 1)).expect("the lock ends with its holder");
+    try_open_leader(RealDisk::new(&path), options(Memory, 1))
+        .expect("the lock ends with its holder");
 }
 
 #[test]
-fn a_file_is_no_directory() {
+fn open_rejects_regular_file() {
     let directory = directory();
     let path = directory.path().join("file");
     std::fs::write(&path, "text").expect("can be written");
     for path in [path.clone(), path.join("below")] {
-        let error = lead(RealDisk::new(path), options(Memory, 1)).err();
+        let error = try_open_leader(RealDisk::new(path), options(Memory, 1)).err();
         assert_matches!(error, Some(Error::Open(OpenError::NotADirectory { .. })));
     }
 }
 
 #[test]
-fn what_a_crash_left_unfinished_is_removed() {
+fn open_removes_temp_files_left_by_crash() {
     let directory = directory();
     let path = directory.path().join("s");
-    drop(lead(RealDisk::new(&path), options(Memory, 1)).expect("leads"));
-    let unfinished = path.join("log/0000000000000002.log.new");
-    std::fs::write(&unfinished, "half").expect("can be written");
+    drop(try_open_leader(RealDisk::new(&path), options(Memory, 1)).expect("leads"));
+    let temp_file = path.join("log/0000000000000002.log.new");
+    std::fs::write(&temp_file, "half").expect("can be written");
     std::fs::write(path.join("cluster.new"), "half").expect("can be written");
-    let led = lead(RealDisk::new(&path), options(Memory, 1)).expect("leads");
-    assert_eq!(led.records.len(), 1);
-    assert!(!unfinished.exists());
+    let leader = try_open_leader(RealDisk::new(&path), options(Memory, 1)).expect("leads");
+    assert_eq!(leader.records.len(), 1);
+    assert!(!temp_file.exists());
 }
 
 #[test]
-fn a_truncated_segment_is_reported_and_not_mapped() {
+fn truncated_segment_is_reported_and_not_mapped() {
     let directory = directory();
     let path = directory.path().join("s");
     fill(
-        &mut lead(RealDisk::new(&path), options(Memory, 1))
+        &mut try_open_leader(RealDisk::new(&path), options(Memory, 1))
             .expect("leads")
             .store,
         3,
@@ -193,7 +200,7 @@ fn a_truncated_segment_is_reported_and_not_mapped() {
         .open(file)
         .expect("opens");
     file.set_len(4096).expect("can be cut");
-    let error = lead(RealDisk::new(&path), options(Memory, 1)).err();
+    let error = try_open_leader(RealDisk::new(&path), options(Memory, 1)).err();
     assert_matches!(
         error,
         Some(Error::Replay(plurix_store::ReplayError::Length { .. }))
@@ -229,7 +236,7 @@ impl Drop for Tmpfs {
 }
 
 #[test]
-fn a_full_file_system_refuses_and_goes_on_when_there_is_room() {
+fn full_file_system_rejects_commits_until_space_is_freed() {
     let Some(tmpfs) = Tmpfs::new(32 << 10) else {
         plurix_skip::skip("root", "cannot mount a tmpfs");
         return;
@@ -237,21 +244,22 @@ fn a_full_file_system_refuses_and_goes_on_when_there_is_room() {
     let path = tmpfs.0.path().join("s");
     let ballast = tmpfs.0.path().join("ballast");
     std::fs::write(&ballast, vec![1; 12 << 10]).expect("there is room");
-    let Led { mut store, .. } = lead(RealDisk::new(&path), options(Durable, 1)).expect("leads");
-    while store.room() >= 400 {
+    let OpenStore { mut store, .. } =
+        try_open_leader(RealDisk::new(&path), options(Durable, 1)).expect("leads");
+    while store.commit_capacity() >= 400 {
         store
             .append(&commit(store.last(), 300, 1))
             .expect("there is room");
-        settle(&mut store, Duration::ZERO);
+        wait_for_segment(&mut store, Duration::ZERO);
     }
     assert!(
-        matches!(store.space(), Space::Short(_)),
+        matches!(store.space(), LogSpace::DiskFull(_)),
         "{:?}",
         store.space()
     );
     let before = store.sync().expect("what was accepted can be synced");
     std::fs::remove_file(&ballast).expect("can be removed");
-    settle(&mut store, Duration::from_secs(2));
+    wait_for_segment(&mut store, Duration::from_secs(2));
     store
         .append(&commit(store.last(), 300, 2))
         .expect("there is room again");
@@ -266,11 +274,11 @@ fn a_full_file_system_refuses_and_goes_on_when_there_is_room() {
 }
 
 #[test]
-fn a_file_system_without_room_for_the_first_segment_is_named() {
+fn open_fails_without_space_for_first_segment() {
     let Some(tmpfs) = Tmpfs::new(8 << 10) else {
         plurix_skip::skip("root", "cannot mount a tmpfs");
         return;
     };
-    let error = lead(RealDisk::new(tmpfs.0.path()), options(Memory, 1)).err();
+    let error = try_open_leader(RealDisk::new(tmpfs.0.path()), options(Memory, 1)).err();
     assert_matches!(error, Some(Error::Open(OpenError::NoSpace { .. })));
 }

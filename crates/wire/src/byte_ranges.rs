@@ -10,7 +10,7 @@ const COMPACT_AT_MIN: usize = 256;
 pub struct ByteRanges {
     ranges: Vec<Range<u64>>,
     /// How many were left when they were last joined.
-    compacted: usize,
+    compacted_len: usize,
 }
 
 impl ByteRanges {
@@ -25,7 +25,7 @@ impl ByteRanges {
             *last = last.start.min(range.start)..last.end.max(range.end);
             return;
         }
-        if self.ranges.len() >= COMPACT_AT_MIN.max(2 * self.compacted) {
+        if self.ranges.len() >= COMPACT_AT_MIN.max(2 * self.compacted_len) {
             self.compact();
         }
         self.ranges.push(range);
@@ -33,7 +33,7 @@ impl ByteRanges {
 
     /// All of them, ascending; none is empty, and no two touch.
     #[inline]
-    pub fn ascending(&mut self) -> &[Range<u64>] {
+    pub fn sorted(&mut self) -> &[Range<u64>] {
         if !self.ranges.is_empty() {
             self.compact();
         }
@@ -44,21 +44,21 @@ impl ByteRanges {
     #[inline]
     pub fn clear(&mut self) {
         self.ranges.clear();
-        self.compacted = 0;
+        self.compacted_len = 0;
     }
 
     /// Sorts the ranges and joins those that overlap or touch.
     fn compact(&mut self) {
         self.ranges.retain(|range| !range.is_empty());
         self.ranges.sort_unstable_by_key(|range| range.start);
-        self.ranges.dedup_by(|next, kept| {
-            let joins = next.start <= kept.end;
-            if joins {
-                kept.end = kept.end.max(next.end);
+        self.ranges.dedup_by(|next, previous| {
+            let overlaps = next.start <= previous.end;
+            if overlaps {
+                previous.end = previous.end.max(next.end);
             }
-            joins
+            overlaps
         });
-        self.compacted = self.ranges.len();
+        self.compacted_len = self.ranges.len();
     }
 }
 
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overwriting_the_same_bytes_again_and_again_needs_no_memory() {
+    fn repeated_ranges_use_bounded_memory() {
         let mut set = ByteRanges::default();
         for round in 0..100_000 {
             let start = round % 100 * 64;
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_come_back_joined_in_whatever_order_they_were_added() {
+    fn ranges_are_merged_regardless_of_insertion_order() {
         let mut set = ByteRanges::default();
         for _ in 0..10_000 {
             for range in [40..50, 0..8, 4..12, 30..30, 12..16] {
@@ -85,8 +85,8 @@ mod tests {
             }
         }
         assert!(set.ranges.len() <= 2 * COMPACT_AT_MIN);
-        assert_eq!(set.ascending(), [0..16, 40..50]);
+        assert_eq!(set.sorted(), [0..16, 40..50]);
         set.clear();
-        assert!(set.ascending().is_empty());
+        assert!(set.sorted().is_empty());
     }
 }

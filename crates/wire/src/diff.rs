@@ -24,11 +24,13 @@
 use bytes::Bytes;
 
 use crate::Error;
-use crate::ids::{LINE_BYTES, LINES_PER_PAGE, LineMask, PAGE_BYTES, PageBytes, PageNumber};
+use crate::ids::{
+    CACHE_LINE_BYTES, CACHE_LINES_PER_PAGE, CacheLineMask, PAGE_BYTES, PageBytes, PageNumber,
+};
 
 const PAGE_HEADER: usize = 12;
-const LINE_HEADER: usize = 8;
-const LINE_RECORD: usize = LINE_HEADER + LINE_BYTES;
+const CACHE_LINE_HEADER: usize = 8;
+const CACHE_LINE_RECORD: usize = CACHE_LINE_HEADER + CACHE_LINE_BYTES;
 
 /// Validated differences of pages. Cloning shares the buffer.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
@@ -37,13 +39,13 @@ pub struct Diffs(Bytes);
 impl Diffs {
     /// Checks `bytes` and takes them as differences.
     pub fn parse(bytes: Bytes) -> Result<Self, Error> {
-        let mut at = 0;
+        let mut offset = 0;
         let mut previous = None;
-        while at < bytes.len() {
-            let length =
-                check_page(&bytes[at..], previous).map_err(|what| Error::Diffs { at, what })?;
-            previous = Some(page_of(&bytes[at..]));
-            at += length;
+        while offset < bytes.len() {
+            let length = check_page(&bytes[offset..], previous)
+                .map_err(|reason| Error::Diffs { offset, reason })?;
+            previous = Some(page_of(&bytes[offset..]));
+            offset += length;
         }
         Ok(Self(bytes))
     }
@@ -107,8 +109,8 @@ impl<'a> PageDiff<'a> {
 
     /// Its lines that changed; never empty.
     #[must_use]
-    pub fn lines(&self) -> LineMask {
-        lines_of(self.encoded)
+    pub fn cache_lines(&self) -> CacheLineMask {
+        cache_lines_of(self.encoded)
     }
 
     /// The page's part as it stands in the buffer.
@@ -118,29 +120,36 @@ impl<'a> PageDiff<'a> {
     }
 
     /// What changed in each of these lines, ascending.
-    pub fn line_diffs(&self) -> impl Iterator<Item = LineDiff<'a>> + use<'a> {
-        let records = self.encoded[PAGE_HEADER..].as_chunks::<LINE_RECORD>().0;
-        self.lines().lines().zip(records).map(|(line, record)| {
-            let (_, bytes) = record.split_last_chunk().expect("a record holds a line");
-            LineDiff {
-                line,
-                changed: u64_at(record, 0),
-                bytes,
-            }
-        })
+    pub fn cache_line_diffs(&self) -> impl Iterator<Item = CacheLineDiff<'a>> + use<'a> {
+        let records = self.encoded[PAGE_HEADER..]
+            .as_chunks::<CACHE_LINE_RECORD>()
+            .0;
+        self.cache_lines()
+            .indices()
+            .zip(records)
+            .map(|(line, record)| {
+                let (_, bytes) = record.split_last_chunk().expect("a record holds a line");
+                CacheLineDiff {
+                    index: line,
+                    changed: u64_at(record, 0),
+                    bytes,
+                }
+            })
     }
 
     /// How many bytes changed.
     #[must_use]
     pub fn changed_bytes(&self) -> usize {
-        let changed = self.line_diffs().map(|line| line.changed.count_ones());
+        let changed = self
+            .cache_line_diffs()
+            .map(|line| line.changed.count_ones());
         changed.sum::<u32>() as usize
     }
 
     /// Writes the changed bytes into a copy of the page.
     pub fn apply(&self, page: &mut PageBytes) {
-        for diff in self.line_diffs() {
-            let (line, _) = page[diff.line * LINE_BYTES..]
+        for diff in self.cache_line_diffs() {
+            let (line, _) = page[diff.index * CACHE_LINE_BYTES..]
                 .split_first_chunk_mut()
                 .expect("a page has 64 lines");
             diff.apply(line);
@@ -151,27 +160,27 @@ impl<'a> PageDiff<'a> {
 impl std::fmt::Debug for PageDiff<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}", self.page())?;
-        let lines = self.line_diffs();
+        let lines = self.cache_line_diffs();
         f.debug_list()
-            .entries(lines.map(|diff| (diff.line, diff.changed.count_ones())))
+            .entries(lines.map(|diff| (diff.index, diff.changed.count_ones())))
             .finish()
     }
 }
 
 /// The bytes that changed in one line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LineDiff<'a> {
+pub struct CacheLineDiff<'a> {
     /// Index of the line in its page, 0 to 63.
-    pub line: usize,
+    pub index: usize,
     /// The bytes that changed, bit `i` for byte `i`; never zero.
     pub changed: u64,
     /// The line as it is now; only the bytes that changed count.
-    pub bytes: &'a [u8; LINE_BYTES],
+    pub bytes: &'a [u8; CACHE_LINE_BYTES],
 }
 
-impl LineDiff<'_> {
+impl CacheLineDiff<'_> {
     /// Writes the changed bytes into a copy of the line.
-    pub fn apply(&self, line: &mut [u8; LINE_BYTES]) {
+    pub fn apply(&self, line: &mut [u8; CACHE_LINE_BYTES]) {
         let mut rest = self.changed;
         while rest != 0 {
             let at = rest.trailing_zeros() as usize;
@@ -186,7 +195,7 @@ impl LineDiff<'_> {
 pub struct DiffsBuilder {
     encoded: Vec<u8>,
     /// The page being built, where it begins, and its lines so far.
-    page: Option<(PageNumber, usize, LineMask)>,
+    page: Option<(PageNumber, usize, CacheLineMask)>,
 }
 
 impl DiffsBuilder {
@@ -201,14 +210,14 @@ impl DiffsBuilder {
     /// # Panics
     /// If pages or lines do not ascend, or `line` is no line of a page: differences built wrongly
     /// would corrupt every copy of the page.
-    pub fn push_line(
+    pub fn push_cache_line(
         &mut self,
         page: PageNumber,
         line: usize,
         changed: u64,
-        bytes: &[u8; LINE_BYTES],
+        bytes: &[u8; CACHE_LINE_BYTES],
     ) {
-        assert!(line < LINES_PER_PAGE, "a page has no line {line}");
+        assert!(line < CACHE_LINES_PER_PAGE, "a page has no line {line}");
         if changed == 0 {
             return;
         }
@@ -240,7 +249,7 @@ impl DiffsBuilder {
             self.page.is_none_or(|(previous, ..)| previous < page),
             "pages must ascend"
         );
-        self.page = Some((page, self.encoded.len(), LineMask(0)));
+        self.page = Some((page, self.encoded.len(), CacheLineMask(0)));
         self.encoded.extend_from_slice(&page.0.to_le_bytes());
         self.encoded.extend_from_slice(&[0; PAGE_HEADER - 4]);
     }
@@ -248,21 +257,21 @@ impl DiffsBuilder {
 
 /// Checks the page at the start of `bytes`; returns its length.
 fn check_page(bytes: &[u8], previous: Option<PageNumber>) -> Result<usize, &'static str> {
-    const { assert!(LINES_PER_PAGE == 64 && LINE_BYTES == 64 && PAGE_BYTES == 4096) };
+    const { assert!(CACHE_LINES_PER_PAGE == 64 && CACHE_LINE_BYTES == 64 && PAGE_BYTES == 4096) };
     if bytes.len() < PAGE_HEADER {
         return Err("truncated page header");
     }
     if previous.is_some_and(|previous| previous >= page_of(bytes)) {
         return Err("pages do not ascend");
     }
-    if lines_of(bytes).0 == 0 {
+    if cache_lines_of(bytes).0 == 0 {
         return Err("page without lines");
     }
     let length = page_length(bytes);
     if bytes.len() < length {
         return Err("truncated lines");
     }
-    let (records, _) = bytes[PAGE_HEADER..length].as_chunks::<LINE_RECORD>();
+    let (records, _) = bytes[PAGE_HEADER..length].as_chunks::<CACHE_LINE_RECORD>();
     if records.iter().any(|record| u64_at(record, 0) == 0) {
         return Err("line without changed bytes");
     }
@@ -273,12 +282,12 @@ fn page_of(page: &[u8]) -> PageNumber {
     PageNumber(u32::from_le_bytes([page[0], page[1], page[2], page[3]]))
 }
 
-fn lines_of(page: &[u8]) -> LineMask {
-    LineMask(u64_at(page, 4))
+fn cache_lines_of(page: &[u8]) -> CacheLineMask {
+    CacheLineMask(u64_at(page, 4))
 }
 
 fn page_length(page: &[u8]) -> usize {
-    PAGE_HEADER + LINE_RECORD * lines_of(page).count()
+    PAGE_HEADER + CACHE_LINE_RECORD * cache_lines_of(page).count()
 }
 
 fn u64_at(bytes: &[u8], at: usize) -> u64 {
@@ -294,43 +303,43 @@ mod tests {
 
     use super::*;
 
-    type Model = BTreeMap<(u32, usize), (u64, [u8; LINE_BYTES])>;
+    type Model = BTreeMap<(u32, usize), (u64, [u8; CACHE_LINE_BYTES])>;
 
     fn build(model: &Model) -> Diffs {
         let mut builder = DiffsBuilder::new();
         for (&(page, line), (changed, bytes)) in model {
-            builder.push_line(PageNumber(page), line, *changed, bytes);
+            builder.push_cache_line(PageNumber(page), line, *changed, bytes);
         }
         builder.finish()
     }
 
     fn read(diffs: &Diffs) -> Model {
         let lines = diffs.pages().flat_map(|page| {
-            let lines = page.line_diffs();
-            lines.map(move |line| ((page.page().0, line.line), (line.changed, *line.bytes)))
+            let lines = page.cache_line_diffs();
+            lines.map(move |line| ((page.page().0, line.index), (line.changed, *line.bytes)))
         });
         lines.collect()
     }
 
     fn sample() -> Diffs {
         build(&BTreeMap::from([
-            ((3, 0), (1, [1; LINE_BYTES])),
-            ((3, 63), (1 << 63 | 2, [2; LINE_BYTES])),
-            ((9, 5), (u64::MAX, [3; LINE_BYTES])),
+            ((3, 0), (1, [1; CACHE_LINE_BYTES])),
+            ((3, 63), (1 << 63 | 2, [2; CACHE_LINE_BYTES])),
+            ((9, 5), (u64::MAX, [3; CACHE_LINE_BYTES])),
         ]))
     }
 
     fn models() -> impl Strategy<Value = Model> {
-        let bytes = prop::collection::vec(any::<u8>(), LINE_BYTES);
+        let bytes = prop::collection::vec(any::<u8>(), CACHE_LINE_BYTES);
         let line = (
             1..=u64::MAX,
             bytes.prop_map(|bytes| bytes.try_into().unwrap()),
         );
-        prop::collection::btree_map((0..4_u32, 0..LINES_PER_PAGE), line, 0..12)
+        prop::collection::btree_map((0..4_u32, 0..CACHE_LINES_PER_PAGE), line, 0..12)
     }
 
     #[test]
-    fn exactly_the_changed_bytes_are_applied() {
+    fn apply_writes_only_changed_bytes() {
         let mut page = [7; PAGE_BYTES];
         let diffs = sample();
         let first = diffs.pages().next().unwrap();
@@ -339,18 +348,21 @@ mod tests {
         expected[0] = 1;
         (expected[63 * 64 + 1], expected[4095]) = (2, 2);
         assert!(page == expected);
-        assert_eq!((first.changed_bytes(), first.lines().0), (3, 1 << 63 | 1));
+        assert_eq!(
+            (first.changed_bytes(), first.cache_lines().0),
+            (3, 1 << 63 | 1)
+        );
     }
 
     #[test]
-    fn a_line_without_change_is_left_out() {
+    fn unchanged_cache_line_is_omitted() {
         let mut builder = DiffsBuilder::new();
-        builder.push_line(PageNumber(1), 2, 0, &[1; LINE_BYTES]);
+        builder.push_cache_line(PageNumber(1), 2, 0, &[1; CACHE_LINE_BYTES]);
         assert!(builder.finish().is_empty());
     }
 
     #[test]
-    fn every_truncation_is_refused_or_ends_at_a_page() {
+    fn truncation_is_rejected_except_at_page_boundary() {
         let whole = sample().as_bytes().clone();
         let first = page_length(&whole);
         for length in 1..whole.len() {
@@ -360,38 +372,38 @@ mod tests {
     }
 
     #[test]
-    fn each_rule_names_itself() {
+    fn parse_errors_name_the_violated_rule() {
         let good = sample().as_bytes().to_vec();
         let second = page_length(&good);
-        let spoilt = |at: usize, bytes: &[u8]| {
-            let mut spoilt = good.clone();
-            spoilt[at..at + bytes.len()].copy_from_slice(bytes);
-            Diffs::parse(spoilt.into()).unwrap_err()
+        let parse_corrupted = |at: usize, bytes: &[u8]| {
+            let mut corrupted = good.clone();
+            corrupted[at..at + bytes.len()].copy_from_slice(bytes);
+            Diffs::parse(corrupted.into()).unwrap_err()
         };
-        let refused = |at, what| Error::Diffs { at, what };
+        let error = |offset, reason| Error::Diffs { offset, reason };
         assert_eq!(
-            spoilt(second, &[3, 0, 0, 0]),
-            refused(second, "pages do not ascend")
+            parse_corrupted(second, &[3, 0, 0, 0]),
+            error(second, "pages do not ascend")
         );
-        assert_eq!(spoilt(4, &[0; 8]), refused(0, "page without lines"));
+        assert_eq!(parse_corrupted(4, &[0; 8]), error(0, "page without lines"));
         assert_eq!(
-            spoilt(12, &[0; 8]),
-            refused(0, "line without changed bytes")
+            parse_corrupted(12, &[0; 8]),
+            error(0, "line without changed bytes")
         );
-        assert_eq!(spoilt(4, &[0xff; 8]), refused(0, "truncated lines"));
+        assert_eq!(parse_corrupted(4, &[0xff; 8]), error(0, "truncated lines"));
     }
 
     #[test]
     #[should_panic(expected = "lines must ascend")]
-    fn lines_out_of_order_are_a_bug() {
+    fn unordered_cache_lines_panic() {
         let mut builder = DiffsBuilder::new();
-        builder.push_line(PageNumber(1), 2, 1, &[1; LINE_BYTES]);
-        builder.push_line(PageNumber(1), 1, 1, &[1; LINE_BYTES]);
+        builder.push_cache_line(PageNumber(1), 2, 1, &[1; CACHE_LINE_BYTES]);
+        builder.push_cache_line(PageNumber(1), 1, 1, &[1; CACHE_LINE_BYTES]);
     }
 
     proptest! {
         #[test]
-        fn what_was_pushed_is_read_back(model in models()) {
+        fn diffs_round_trip(model in models()) {
             let diffs = build(&model);
             let parsed = Diffs::parse(diffs.as_bytes().clone()).unwrap();
             prop_assert_eq!(&parsed, &diffs);
@@ -399,14 +411,14 @@ mod tests {
         }
 
         #[test]
-        fn parse_never_panics_and_what_it_accepts_is_built_again(bytes: Vec<u8>) {
+        fn arbitrary_input_is_rejected_or_round_trips(bytes: Vec<u8>) {
             if let Ok(diffs) = Diffs::parse(Bytes::from(bytes)) {
                 prop_assert_eq!(build(&read(&diffs)), diffs);
             }
         }
 
         #[test]
-        fn flipped_and_lost_bytes_never_panic(
+        fn corrupted_input_never_panics(
             model in models(),
             flips in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),
             keep: prop::sample::Index,

@@ -12,7 +12,7 @@ use crate::ids::PageBytes;
 pub struct Digest(pub [u8; 32]);
 
 /// Computes digests. Whoever drives a state machine brings it along, for the protocol links no cryptography.
-pub type DigestOf = fn(&PageBytes) -> Digest;
+pub type DigestFn = fn(&PageBytes) -> Digest;
 
 impl fmt::Debug for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -29,10 +29,10 @@ pub const HANDSHAKE_BYTES_MAX: usize = 8 << 10;
 
 /// What a frame can carry: what serde makes of it, and its byte strings, which serde skips.
 pub trait Message: Serialize {
-    /// Calls `lend` with each byte string, in the order in which [`attach`](Self::attach) takes
+    /// Calls `visit` with each byte string, in the order in which [`attach`](Self::attach) takes
     /// them.
-    fn attachments<'a>(&'a self, lend: impl FnMut(&'a [u8])) {
-        let _ = lend;
+    fn attachments<'a>(&'a self, visit: impl FnMut(&'a [u8])) {
+        let _ = visit;
     }
 
     /// Sets the byte strings, which are empty, to what `take` returns in turn.
@@ -44,7 +44,7 @@ pub trait Message: Serialize {
 
 /// Bytes of a message that are sent from where they are.
 #[derive(Debug, Clone, Copy)]
-pub struct Lent<'a> {
+pub struct BorrowedAttachment<'a> {
     /// They belong into the output before its byte of this index.
     pub at: usize,
     /// The bytes.
@@ -56,34 +56,34 @@ pub struct Lent<'a> {
 /// # Errors
 /// [`Error::FrameTooLong`] if the message exceeds [`FRAME_BYTES_MAX`]; `out` is then as before.
 pub fn encode<M: Message>(message: &M, out: &mut Vec<u8>) -> Result<(), Error> {
-    encode_lending(message, out, |_| false).map(drop)
+    encode_vectored(message, out, |_| false).map(drop)
 }
 
-/// [`encode`] without a copy of those byte strings for which `lends` holds: they are left out of
+/// [`encode`] without a copy of those byte strings for which `should_borrow` holds: they are left out of
 /// `out`, and the answer tells where they belong.
-pub fn encode_lending<'a, M: Message>(
+pub fn encode_vectored<'a, M: Message>(
     message: &'a M,
     out: &mut Vec<u8>,
-    mut lends: impl FnMut(&[u8]) -> bool,
-) -> Result<Vec<Lent<'a>>, Error> {
+    mut should_borrow: impl FnMut(&[u8]) -> bool,
+) -> Result<Vec<BorrowedAttachment<'a>>, Error> {
     let start = out.len();
     out.extend_from_slice(&[0; HEADER_BYTES]);
     if let Err(error) = postcard::serialize_with_flavor(message, Append(out)) {
         out.truncate(start);
         return Err(Error::Message(error));
     }
-    let (mut lent, mut elsewhere) = (Vec::new(), 0);
+    let (mut borrowed, mut borrowed_bytes) = (Vec::new(), 0);
     message.attachments(|bytes| {
         append_length(bytes.len(), out);
-        if lends(bytes) {
+        if should_borrow(bytes) {
             let at = out.len();
-            lent.push(Lent { at, bytes });
-            elsewhere += bytes.len();
+            borrowed.push(BorrowedAttachment { at, bytes });
+            borrowed_bytes += bytes.len();
         } else {
             out.extend_from_slice(bytes);
         }
     });
-    let length = out.len() - start - HEADER_BYTES + elsewhere;
+    let length = out.len() - start - HEADER_BYTES + borrowed_bytes;
     if length > FRAME_BYTES_MAX {
         out.truncate(start);
         return Err(Error::FrameTooLong {
@@ -92,7 +92,7 @@ pub fn encode_lending<'a, M: Message>(
         });
     }
     out[start..start + HEADER_BYTES].copy_from_slice(&(length as u32).to_le_bytes());
-    Ok(lent)
+    Ok(borrowed)
 }
 
 /// Appends the length of a byte string as postcard does: seven bits a byte, the lowest first.
@@ -146,18 +146,18 @@ pub fn length(bytes: &[u8], limit: usize) -> Result<Option<usize>, Error> {
 /// Decodes the message of a whole frame, header included; every byte must belong to it. Its byte
 /// strings share one piece of memory.
 pub fn decode<M: Message + DeserializeOwned>(frame: &[u8]) -> Result<M, Error> {
-    let (message, rest) = begin(frame)?;
+    let (message, rest) = decode_body(frame)?;
     attach(message, Bytes::copy_from_slice(rest))
 }
 
 /// [`decode`] whose byte strings are parts of `frame`, which stays in memory as long as they do.
 pub fn decode_shared<M: Message + DeserializeOwned>(frame: &Bytes) -> Result<M, Error> {
-    let (message, rest) = begin(frame)?;
+    let (message, rest) = decode_body(frame)?;
     attach(message, frame.slice(frame.len() - rest.len()..))
 }
 
 /// The message without its byte strings, and the bytes behind it.
-fn begin<M: DeserializeOwned>(frame: &[u8]) -> Result<(M, &[u8]), Error> {
+fn decode_body<M: DeserializeOwned>(frame: &[u8]) -> Result<(M, &[u8]), Error> {
     let body = frame
         .get(HEADER_BYTES..)
         .ok_or(Error::Invalid("frame without header"))?;
@@ -165,7 +165,7 @@ fn begin<M: DeserializeOwned>(frame: &[u8]) -> Result<(M, &[u8]), Error> {
 }
 
 fn attach<M: Message>(mut message: M, mut rest: Bytes) -> Result<M, Error> {
-    message.attach(|| take(&mut rest))?;
+    message.attach(|| take_attachment(&mut rest))?;
     if !rest.is_empty() {
         return Err(Error::Invalid("bytes after the message"));
     }
@@ -173,13 +173,13 @@ fn attach<M: Message>(mut message: M, mut rest: Bytes) -> Result<M, Error> {
 }
 
 /// Takes the next byte string.
-fn take(rest: &mut Bytes) -> Result<Bytes, Error> {
+fn take_attachment(rest: &mut Bytes) -> Result<Bytes, Error> {
     let (length, after) = postcard::take_from_bytes::<u32>(rest).map_err(Error::Message)?;
-    let (begin, length) = (rest.len() - after.len(), length as usize);
+    let (prefix_len, length) = (rest.len() - after.len(), length as usize);
     if length > after.len() {
         return Err(Error::Invalid("a byte string goes beyond its frame"));
     }
-    rest.advance(begin);
+    rest.advance(prefix_len);
     Ok(rest.split_to(length))
 }
 
@@ -190,11 +190,11 @@ mod tests {
 
     /// A message with byte strings.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct Parcel(u32, #[serde(skip)] Vec<Bytes>, usize);
+    struct TestMessage(u32, #[serde(skip)] Vec<Bytes>, usize);
 
-    impl Message for Parcel {
-        fn attachments<'a>(&'a self, lend: impl FnMut(&'a [u8])) {
-            self.1.iter().map(|bytes| &bytes[..]).for_each(lend);
+    impl Message for TestMessage {
+        fn attachments<'a>(&'a self, visit: impl FnMut(&'a [u8])) {
+            self.1.iter().map(|bytes| &bytes[..]).for_each(visit);
         }
 
         fn attach(&mut self, mut take: impl FnMut() -> Result<Bytes, Error>) -> Result<(), Error> {
@@ -203,63 +203,63 @@ mod tests {
         }
     }
 
-    fn parcel(lengths: &[usize]) -> Parcel {
+    fn test_message(lengths: &[usize]) -> TestMessage {
         let contents = (7..).zip(lengths);
         let contents = contents.map(|(value, length)| Bytes::from(vec![value; *length]));
-        Parcel(300, contents.collect(), lengths.len())
+        TestMessage(300, contents.collect(), lengths.len())
     }
 
-    fn framed(parcel: &Parcel) -> Vec<u8> {
+    fn framed(message: &TestMessage) -> Vec<u8> {
         let mut frame = Vec::new();
-        encode(parcel, &mut frame).unwrap();
+        encode(message, &mut frame).unwrap();
         frame
     }
 
     #[test]
-    fn a_frame_is_read_back_and_trailing_bytes_are_refused() {
+    fn frame_round_trips_and_rejects_trailing_bytes() {
         for lengths in [&[][..], &[0], &[5], &[4096, 0, 127, 128, 70_000]] {
-            let parcel = parcel(lengths);
-            let frame = framed(&parcel);
+            let message = test_message(lengths);
+            let frame = framed(&message);
             assert_eq!(length(&frame, 100_000).unwrap(), Some(frame.len()));
-            assert_eq!(decode::<Parcel>(&frame).unwrap(), parcel);
+            assert_eq!(decode::<TestMessage>(&frame).unwrap(), message);
             let shared = Bytes::from(frame.clone());
-            assert_eq!(decode_shared::<Parcel>(&shared).unwrap(), parcel);
+            assert_eq!(decode_shared::<TestMessage>(&shared).unwrap(), message);
             let longer = Bytes::from([&frame[..], &[0]].concat());
-            assert!(decode::<Parcel>(&longer).is_err());
-            assert!(decode_shared::<Parcel>(&longer).is_err());
+            assert!(decode::<TestMessage>(&longer).is_err());
+            assert!(decode_shared::<TestMessage>(&longer).is_err());
         }
     }
 
     #[test]
-    fn a_frame_that_ends_early_is_refused() {
-        let frame = framed(&parcel(&[5, 300]));
+    fn truncated_frame_is_rejected() {
+        let frame = framed(&test_message(&[5, 300]));
         for end in 0..frame.len() {
-            assert!(decode::<Parcel>(&frame[..end]).is_err(), "{end}");
+            assert!(decode::<TestMessage>(&frame[..end]).is_err(), "{end}");
         }
     }
 
     #[test]
-    fn what_is_lent_belongs_where_it_was_left_out() {
-        let parcel = parcel(&[300, 10, 200]);
+    fn borrowed_attachments_splice_into_the_same_frame() {
+        let message = test_message(&[300, 10, 200]);
         let mut out = b"before".to_vec();
-        let lent = encode_lending(&parcel, &mut out, |bytes| bytes.len() >= 200).unwrap();
-        assert_eq!(lent.len(), 2);
-        for Lent { at, bytes } in lent.into_iter().rev() {
+        let borrowed = encode_vectored(&message, &mut out, |bytes| bytes.len() >= 200).unwrap();
+        assert_eq!(borrowed.len(), 2);
+        for BorrowedAttachment { at, bytes } in borrowed.into_iter().rev() {
             out.splice(at..at, bytes.iter().copied());
         }
-        assert_eq!(out[6..], framed(&parcel));
+        assert_eq!(out[6..], framed(&message));
     }
 
     #[test]
-    fn what_is_lent_counts_towards_the_limit() {
-        let (parcel, mut out) = (parcel(&[FRAME_BYTES_MAX]), Vec::new());
-        let encoded = encode_lending(&parcel, &mut out, |_| true);
+    fn borrowed_attachments_count_toward_size_limit() {
+        let (message, mut out) = (test_message(&[FRAME_BYTES_MAX]), Vec::new());
+        let encoded = encode_vectored(&message, &mut out, |_| true);
         assert!(matches!(encoded, Err(Error::FrameTooLong { .. })));
         assert!(out.is_empty());
     }
 
     #[test]
-    fn an_oversized_announcement_is_refused_before_its_bytes_arrive() {
+    fn oversized_frame_is_rejected_from_its_header() {
         assert!(length(&u32::MAX.to_le_bytes(), 100).is_err());
         assert_eq!(length(&[1, 0], 100).unwrap(), None);
     }

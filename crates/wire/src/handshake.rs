@@ -61,7 +61,7 @@ pub enum Greeting {
     /// A hello of another version, of which no more can be read.
     OtherVersion(u32),
     /// Not of this protocol.
-    Foreign,
+    UnknownProtocol,
 }
 
 impl Greeting {
@@ -72,7 +72,7 @@ impl Greeting {
         match postcard::take_from_bytes::<([u8; 8], u32)>(body) {
             Ok(((MAGIC, VERSION), _)) => frame::decode(frame).map(Self::Hello),
             Ok(((MAGIC, version), _)) => Ok(Self::OtherVersion(version)),
-            Ok(_) | Err(_) => Ok(Self::Foreign),
+            Ok(_) | Err(_) => Ok(Self::UnknownProtocol),
         }
     }
 }
@@ -101,7 +101,7 @@ pub enum ServerFrame {
     /// The connection ends.
     Rejected(Rejection),
     /// The connection ends: another page server leads.
-    Elsewhere {
+    Redirect {
         /// That one, if it is known.
         leader: Option<String>,
         /// All of them.
@@ -117,12 +117,12 @@ pub struct ClientProof {
     /// Whether it would like to share memory with the server.
     pub shares_memory: bool,
     /// What it is.
-    pub caller: Caller,
+    pub kind: ClientKind,
 }
 
 /// What has connected to a page server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Caller {
+pub enum ClientKind {
     /// A station, or somebody who asks or orders something.
     Station,
     /// Another page server.
@@ -138,27 +138,29 @@ pub enum Rejection {
     #[error("the peer does not speak the Plurix protocol")]
     NotPlurix,
     /// The two sides were built from different versions.
-    #[error("protocol version {theirs} here, {ours} there; run the same release on every machine")]
+    #[error(
+        "protocol version {offered} here, {expected} there; run the same release on every machine"
+    )]
     Version {
         /// The version of the side that rejects.
-        ours: u32,
+        expected: u32,
         /// The version of the side that is rejected.
-        theirs: u32,
+        offered: u32,
     },
     /// The client belongs to another cluster.
     #[error("the page server serves cluster {0}, not the one asked for; check the address")]
     WrongCluster(ClusterId),
     /// The proof is missing or wrong.
     #[error("wrong or missing shared secret; give the file that the page server uses")]
-    Secret,
+    BadSecret,
     /// The client speaks plain on a port where TLS is spoken.
     #[error("the port is protected by TLS; give this machine's keys (--keys)")]
-    KeysNeeded,
+    TlsRequired,
     /// The client speaks TLS on a port where there is none.
     #[error(
         "nobody speaks TLS there; give that machine its keys, too (--keys), or leave them away on both"
     )]
-    NoKeys,
+    TlsUnavailable,
 }
 
 impl Message for ClientHello {}
@@ -201,18 +203,18 @@ mod tests {
 
     /// Whatever somebody may say.
     #[derive(Serialize)]
-    struct Anything<T>(T);
+    struct Raw<T>(T);
 
-    impl<T: Serialize> Message for Anything<T> {}
+    impl<T: Serialize> Message for Raw<T> {}
 
     fn framed(message: &impl Serialize) -> Vec<u8> {
         let mut frame = Vec::new();
-        frame::encode(&Anything(message), &mut frame).unwrap();
+        frame::encode(&Raw(message), &mut frame).unwrap();
         frame
     }
 
     #[test]
-    fn a_hello_of_this_version_is_read_whole_or_not_at_all() {
+    fn hello_of_current_version_must_decode_exactly() {
         let read = |frame: &[u8]| Greeting::decode(frame);
         assert_eq!(read(&framed(&HELLO)), Ok(Greeting::Hello(HELLO)));
         assert!(read(&framed(&(HELLO, "more"))).is_err());
@@ -220,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn another_version_is_told_whatever_follows_it() {
+    fn other_version_is_detected_regardless_of_trailing_fields() {
         for version in [0, VERSION + 1, u32::MAX] {
             let other = Greeting::OtherVersion(version);
             let longer = (MAGIC, version, [9u8; 32], "a field of later times");
@@ -230,20 +232,20 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_hello_is_foreign() {
+    fn non_hello_is_unknown_protocol() {
         for frame in [
             framed(&(*b"HTTP/1.1", VERSION)),
             framed(&MAGIC),
             framed(&()),
             Vec::new(),
         ] {
-            assert_eq!(Greeting::decode(&frame), Ok(Greeting::Foreign));
+            assert_eq!(Greeting::decode(&frame), Ok(Greeting::UnknownProtocol));
         }
     }
 
     /// What an older or newer peer must be able to read, byte by byte.
     #[test]
-    fn the_words_that_all_versions_share_keep_their_bytes() {
+    fn version_negotiation_encoding_is_stable() {
         let hello = framed(&HELLO);
         assert_eq!(hello[4..12], *b"PLURIX\r\n");
         assert_eq!(
@@ -251,11 +253,11 @@ mod tests {
             VERSION,
             "one byte, as long as it is below 128"
         );
-        let why = Rejection::Version {
-            ours: 1,
-            theirs: 300,
+        let rejection = Rejection::Version {
+            expected: 1,
+            offered: 300,
         };
-        let rejected = framed(&ServerFrame::Rejected(why));
+        let rejected = framed(&ServerFrame::Rejected(rejection));
         assert_eq!(rejected, [5, 0, 0, 0, 2, 1, 1, 0xac, 0x02]);
     }
 }

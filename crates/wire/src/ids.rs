@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 /// Bytes in a page, the unit of transfer and of holding.
 pub const PAGE_BYTES: usize = 4096;
 /// Bytes in a line, the unit of conflict in checked transactions.
-pub const LINE_BYTES: usize = 64;
+pub const CACHE_LINE_BYTES: usize = 64;
 /// Lines in a page; a page's lines fit one 64-bit mask.
-pub const LINES_PER_PAGE: usize = PAGE_BYTES / LINE_BYTES;
+pub const CACHE_LINES_PER_PAGE: usize = PAGE_BYTES / CACHE_LINE_BYTES;
 /// The largest heap: 2³² pages of 4 KiB, 16 TiB.
 pub const HEAP_BYTES_MAX: u64 = (PAGE_BYTES as u64) << 32;
 
@@ -127,7 +127,7 @@ impl PageNumber {
     /// # Panics
     /// If `offset` lies beyond [`HEAP_BYTES_MAX`].
     #[must_use]
-    pub fn of(offset: u64) -> Self {
+    pub fn containing(offset: u64) -> Self {
         Self(u32::try_from(offset / PAGE_BYTES as u64).expect("offset beyond the largest heap"))
     }
 
@@ -138,25 +138,25 @@ impl PageNumber {
     }
 }
 
-/// Line index in the heap: the line's offset divided by [`LINE_BYTES`].
+/// Line index in the heap: the line's offset divided by [`CACHE_LINE_BYTES`].
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
 #[serde(transparent)]
-pub struct LineNumber(pub u64);
+pub struct CacheLineNumber(pub u64);
 
-impl LineNumber {
+impl CacheLineNumber {
     /// Line `index` (0 to 63) of `page`.
     #[must_use]
     pub fn new(page: PageNumber, index: u32) -> Self {
-        debug_assert!((index as usize) < LINES_PER_PAGE);
-        Self(u64::from(page.0) * LINES_PER_PAGE as u64 + u64::from(index))
+        debug_assert!((index as usize) < CACHE_LINES_PER_PAGE);
+        Self(u64::from(page.0) * CACHE_LINES_PER_PAGE as u64 + u64::from(index))
     }
 
     /// The page that holds the line, or `None` if the number lies beyond the largest heap.
     #[must_use]
     pub fn page(self) -> Option<PageNumber> {
-        u32::try_from(self.0 / LINES_PER_PAGE as u64)
+        u32::try_from(self.0 / CACHE_LINES_PER_PAGE as u64)
             .ok()
             .map(PageNumber)
     }
@@ -164,22 +164,27 @@ impl LineNumber {
     /// Index of the line in its page, 0 to 63.
     #[must_use]
     pub fn index(self) -> usize {
-        (self.0 % LINES_PER_PAGE as u64) as usize
+        (self.0 % CACHE_LINES_PER_PAGE as u64) as usize
     }
 }
 
-impl fmt::Display for LineNumber {
+impl fmt::Display for CacheLineNumber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "p{}.{}", self.0 / LINES_PER_PAGE as u64, self.index())
+        write!(
+            f,
+            "p{}.{}",
+            self.0 / CACHE_LINES_PER_PAGE as u64,
+            self.index()
+        )
     }
 }
 
 /// A set of lines of one page, bit `i` for line `i`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct LineMask(pub u64);
+pub struct CacheLineMask(pub u64);
 
-impl LineMask {
+impl CacheLineMask {
     /// All lines of the page.
     pub const ALL: Self = Self(u64::MAX);
 
@@ -187,13 +192,13 @@ impl LineMask {
     #[must_use]
     pub fn covering(offset: usize, length: usize) -> Self {
         debug_assert!(length > 0 && offset + length <= PAGE_BYTES);
-        let first = offset / LINE_BYTES;
-        let last = (offset + length - 1) / LINE_BYTES;
+        let first = offset / CACHE_LINE_BYTES;
+        let last = (offset + length - 1) / CACHE_LINE_BYTES;
         Self((u64::MAX >> (63 - (last - first))) << first)
     }
 
     /// The indices of the lines in the set, ascending.
-    pub fn lines(self) -> impl Iterator<Item = usize> {
+    pub fn indices(self) -> impl Iterator<Item = usize> {
         let mut rest = self.0;
         std::iter::from_fn(move || {
             if rest == 0 {
@@ -261,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mask_covers_exactly_the_lines_touched() {
+    fn mask_covers_exactly_the_touched_cache_lines() {
         for (offset, length, expected) in [
             (0, 1, 0b1),
             (63, 1, 0b1),
@@ -271,7 +276,7 @@ mod tests {
             (PAGE_BYTES - 1, 1, 1 << 63),
         ] {
             assert_eq!(
-                LineMask::covering(offset, length).0,
+                CacheLineMask::covering(offset, length).0,
                 expected,
                 "{offset}+{length}"
             );
@@ -279,9 +284,9 @@ mod tests {
     }
 
     #[test]
-    fn a_line_number_knows_its_page() {
-        let line = LineNumber::new(PageNumber(7), 63);
+    fn cache_line_number_maps_to_its_page() {
+        let line = CacheLineNumber::new(PageNumber(7), 63);
         assert_eq!((line.page(), line.index()), (Some(PageNumber(7)), 63));
-        assert_eq!(LineNumber(u64::MAX).page(), None);
+        assert_eq!(CacheLineNumber(u64::MAX).page(), None);
     }
 }

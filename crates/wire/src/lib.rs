@@ -15,60 +15,60 @@
 //! - [`message`]: what stations and the leader say.
 //! - [`policy`]: what an owner of a cluster chooses.
 //! - [`rank_set`]: some stations of a team.
-//! - [`record`]: what the commit log holds.
+//! - [`wal_record`]: what the commit log holds.
 //! - [`redo`]: what it writes to pages that are not in memory.
-//! - [`servers`]: who the page servers of a cluster are.
+//! - [`server_membership`]: who the page servers of a cluster are.
 //! - [`handshake`]: the first words on a connection.
 //! - [`frame`]: how a message becomes bytes on a stream.
-//! - [`canary`]: bugs planted on purpose, in builds that ask for them.
+//! - [`mutant`]: bugs planted on purpose, in builds that ask for them.
 
 pub mod byte_ranges;
-pub mod canary;
 pub mod diff;
 pub mod digest;
 pub mod frame;
 pub mod handshake;
 pub mod ids;
-pub mod latencies;
-pub mod line_pages;
+pub mod latency_histogram;
 pub mod message;
+pub mod mutant;
 pub mod policy;
 pub mod rank_set;
-pub mod record;
 pub mod redo;
-pub mod servers;
+pub mod server_membership;
+pub mod team_checkpoint_pages;
+pub mod wal_record;
 pub mod write_set;
 
 pub use byte_ranges::ByteRanges;
-pub use diff::{Diffs, DiffsBuilder, LineDiff, PageDiff, PageDiffs};
-pub use digest::{Digest, DigestOf};
+pub use diff::{CacheLineDiff, Diffs, DiffsBuilder, PageDiff, PageDiffs};
+pub use digest::{Digest, DigestFn};
 pub use ids::*;
 pub use policy::{
     CheckpointStrategy, Coherence, Compression, Consistency, Durability, Snooping,
     StationCheckpoints, UdpAddress,
 };
 pub use rank_set::RankSet;
-pub use write_set::{Run, Section, Sections, WriteSet, WriteSetBuilder};
+pub use write_set::{Extent, Section, Sections, WriteSet, WriteSetBuilder};
 
 /// Why bytes could not be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// A write set breaks its format.
-    #[error("malformed write set at byte {at}: {what}")]
+    #[error("malformed write set at byte {offset}: {reason}")]
     WriteSet {
         /// Offset in the write set of the section at fault, in bytes.
-        at: usize,
+        offset: usize,
         /// The rule that is broken.
-        what: &'static str,
+        reason: &'static str,
     },
     /// Differences of pages break their format.
-    #[error("malformed page differences at byte {at}: {what}")]
+    #[error("malformed page differences at byte {offset}: {reason}")]
     Diffs {
         /// Offset of the page at fault in the buffer, in bytes.
-        at: usize,
+        offset: usize,
         /// The rule that is broken.
-        what: &'static str,
+        reason: &'static str,
     },
     /// A message does not follow the protocol's encoding.
     #[error("malformed message: {0}")]

@@ -18,13 +18,13 @@ impl RankSet {
     /// Whether it has this one.
     #[must_use]
     pub fn contains(&self, rank: Rank) -> bool {
-        let (word, bit) = place(rank);
+        let (word, bit) = word_and_bit(rank);
         self.words().nth(word).is_some_and(|word| word & bit != 0)
     }
 
     /// Adds one.
     pub fn insert(&mut self, rank: Rank) {
-        match place(rank) {
+        match word_and_bit(rank) {
             (0, bit) => self.first |= bit,
             (word, bit) => {
                 self.more.resize(self.more.len().max(word), 0);
@@ -35,14 +35,14 @@ impl RankSet {
 
     /// Takes one out; returns whether it was there.
     pub fn remove(&mut self, rank: Rank) -> bool {
-        let was_there = self.contains(rank);
-        match place(rank) {
-            _ if !was_there => {}
+        let was_present = self.contains(rank);
+        match word_and_bit(rank) {
+            _ if !was_present => {}
             (0, bit) => self.first &= !bit,
             (word, bit) => self.more[word - 1] &= !bit,
         }
         while self.more.pop_if(|last| *last == 0).is_some() {}
-        was_there
+        was_present
     }
 
     /// How many it has.
@@ -59,7 +59,7 @@ impl RankSet {
 
     /// How many it has that `other` lacks.
     #[must_use]
-    pub fn len_without(&self, other: &Self) -> u64 {
+    pub fn difference_len(&self, other: &Self) -> u64 {
         let pairs = self.words().zip(other.words().chain(std::iter::repeat(0)));
         let left = pairs.map(|(own, other)| u64::from((own & !other).count_ones()));
         left.sum()
@@ -98,7 +98,7 @@ impl FromIterator<Rank> for RankSet {
 }
 
 /// Which word has a rank, and its bit there.
-fn place(rank: Rank) -> (usize, u64) {
+fn word_and_bit(rank: Rank) -> (usize, u64) {
     let rank = usize::from(rank.0);
     (rank / WORD_BITS, 1 << (rank % WORD_BITS))
 }
@@ -117,13 +117,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_set(some in ranks(), others in ranks(), size in 0_u16..220) {
+        fn behaves_like_btree_set(some in ranks(), others in ranks(), size in 0_u16..220) {
             let [mut set, other]: [RankSet; 2] = [&some, &others].map(|it| it.iter().copied().collect());
             prop_assert!(set.iter().eq(some.iter().copied()));
             prop_assert_eq!(set.len(), some.len() as u64);
             prop_assert_eq!(set.is_empty(), some.is_empty());
             prop_assert_eq!(set.is_within(size), some.iter().all(|rank| rank.0 < size));
-            prop_assert_eq!(set.len_without(&other), some.difference(&others).count() as u64);
+            prop_assert_eq!(set.difference_len(&other), some.difference(&others).count() as u64);
             for rank in &others {
                 prop_assert_eq!(set.remove(*rank), some.contains(rank));
             }

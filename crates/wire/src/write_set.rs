@@ -16,10 +16,10 @@
 use bytes::Bytes;
 
 use crate::Error;
-use crate::ids::{LineMask, PAGE_BYTES, PageBytes, PageNumber};
+use crate::ids::{CacheLineMask, PAGE_BYTES, PageBytes, PageNumber};
 
 const SECTION_HEADER: usize = 8;
-const RUN_HEADER: usize = 4;
+const EXTENT_HEADER: usize = 4;
 /// A write set up to here is copied out of its builder: one allocation, where a new buffer would
 /// grow in several.
 const COPY_BYTES_MAX: usize = 16 << 10;
@@ -37,7 +37,7 @@ impl WriteSet {
     /// # Panics
     /// If `bytes` is empty or leaves the page.
     #[must_use]
-    pub fn of(page: PageNumber, offset: usize, bytes: &[u8]) -> Self {
+    pub fn single(page: PageNumber, offset: usize, bytes: &[u8]) -> Self {
         let mut builder = WriteSetBuilder::new();
         builder.push(page, offset, bytes);
         builder.finish()
@@ -45,13 +45,13 @@ impl WriteSet {
 
     /// Checks `bytes` and takes them as a write set.
     pub fn parse(bytes: Bytes) -> Result<Self, Error> {
-        let mut at = 0;
+        let mut offset = 0;
         let mut previous = None;
-        while at < bytes.len() {
-            let length = check_section(&bytes[at..], previous)
-                .map_err(|what| Error::WriteSet { at, what })?;
-            previous = Some(page_of(&bytes[at..]));
-            at += length;
+        while offset < bytes.len() {
+            let length = check_section(&bytes[offset..], previous)
+                .map_err(|reason| Error::WriteSet { offset, reason })?;
+            previous = Some(page_of(&bytes[offset..]));
+            offset += length;
         }
         Ok(Self(bytes))
     }
@@ -76,28 +76,28 @@ impl WriteSet {
     /// The part that changes pages for which `keep` holds. The buffer is shared if those sections
     /// are neighbours, which is so for almost every commit.
     #[must_use]
-    pub fn restrict(&self, mut keep: impl FnMut(PageNumber) -> bool) -> Self {
-        let (mut at, mut kept, mut joined) = (0, 0..0, Vec::new());
+    pub fn filter_pages(&self, mut keep: impl FnMut(PageNumber) -> bool) -> Self {
+        let (mut at, mut shared, mut copied) = (0, 0..0, Vec::new());
         for section in self.sections() {
             let range = at..at + section.encoded.len();
             at = range.end;
             if !keep(section.page()) {
                 continue;
             }
-            if !joined.is_empty() {
-                joined.extend_from_slice(section.encoded);
-            } else if kept.is_empty() {
-                kept = range;
-            } else if kept.end == range.start {
-                kept.end = range.end;
+            if !copied.is_empty() {
+                copied.extend_from_slice(section.encoded);
+            } else if shared.is_empty() {
+                shared = range;
+            } else if shared.end == range.start {
+                shared.end = range.end;
             } else {
-                joined = [&self.0[kept.clone()], section.encoded].concat();
+                copied = [&self.0[shared.clone()], section.encoded].concat();
             }
         }
-        if joined.is_empty() {
-            Self(self.0.slice(kept))
+        if copied.is_empty() {
+            Self(self.0.slice(shared))
         } else {
-            Self(joined.into())
+            Self(copied.into())
         }
     }
 }
@@ -132,7 +132,7 @@ impl<'a> Sections<'a> {
     /// The sections of bytes that were those of a [`WriteSet`]. They are not checked again: other
     /// bytes may make the iterator panic.
     #[must_use]
-    pub fn of(encoded: &'a [u8]) -> Self {
+    pub fn new_unchecked(encoded: &'a [u8]) -> Self {
         Self { rest: encoded }
     }
 }
@@ -159,17 +159,17 @@ impl<'a> Section<'a> {
     /// The new bytes of all runs, one run after the other.
     #[must_use]
     pub fn payload(&self) -> &'a [u8] {
-        &self.encoded[SECTION_HEADER + RUN_HEADER * run_count(self.encoded)..]
+        &self.encoded[SECTION_HEADER + EXTENT_HEADER * extent_count(self.encoded)..]
     }
 
     /// The runs, ascending by offset.
-    pub fn runs(&self) -> impl Iterator<Item = Run<'a>> + use<'a> {
-        let count = run_count(self.encoded);
-        let (headers, mut payload) = self.encoded[SECTION_HEADER..].split_at(RUN_HEADER * count);
-        headers.chunks_exact(RUN_HEADER).map(move |header| {
+    pub fn extents(&self) -> impl Iterator<Item = Extent<'a>> + use<'a> {
+        let count = extent_count(self.encoded);
+        let (headers, mut payload) = self.encoded[SECTION_HEADER..].split_at(EXTENT_HEADER * count);
+        headers.chunks_exact(EXTENT_HEADER).map(move |header| {
             let (bytes, rest) = payload.split_at(usize::from(u16_at(header, 2)));
             payload = rest;
-            Run {
+            Extent {
                 offset: u16_at(header, 0),
                 bytes,
             }
@@ -178,16 +178,16 @@ impl<'a> Section<'a> {
 
     /// Writes the new bytes into a copy of the page changed.
     pub fn apply(&self, page: &mut PageBytes) {
-        for run in self.runs() {
-            page[usize::from(run.offset)..][..run.bytes.len()].copy_from_slice(run.bytes);
+        for extent in self.extents() {
+            page[usize::from(extent.offset)..][..extent.bytes.len()].copy_from_slice(extent.bytes);
         }
     }
 
     /// The lines that the runs touch.
     #[must_use]
-    pub fn lines(&self) -> LineMask {
-        LineMask(self.runs().fold(0, |mask, run| {
-            mask | LineMask::covering(usize::from(run.offset), run.bytes.len()).0
+    pub fn cache_lines(&self) -> CacheLineMask {
+        CacheLineMask(self.extents().fold(0, |mask, extent| {
+            mask | CacheLineMask::covering(usize::from(extent.offset), extent.bytes.len()).0
         }))
     }
 }
@@ -196,14 +196,17 @@ impl std::fmt::Debug for Section<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}", self.page())?;
         f.debug_list()
-            .entries(self.runs().map(|run| (run.offset, run.bytes.len())))
+            .entries(
+                self.extents()
+                    .map(|extent| (extent.offset, extent.bytes.len())),
+            )
             .finish()
     }
 }
 
 /// Consecutive changed bytes of one page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Run<'a> {
+pub struct Extent<'a> {
     /// Offset of the first byte in its page.
     pub offset: u16,
     /// The new bytes; never empty.
@@ -216,9 +219,9 @@ pub struct WriteSetBuilder {
     encoded: Vec<u8>,
     page: Option<PageNumber>,
     /// Runs and payload of the page being built.
-    runs: Vec<u8>,
+    extents: Vec<u8>,
     payload: Vec<u8>,
-    run_end: usize,
+    extent_end: usize,
 }
 
 impl WriteSetBuilder {
@@ -241,23 +244,24 @@ impl WriteSetBuilder {
             );
             self.close_page();
             self.page = Some(page);
-            self.run_end = 0;
+            self.extent_end = 0;
         }
         assert!(
-            !bytes.is_empty() && offset >= self.run_end,
+            !bytes.is_empty() && offset >= self.extent_end,
             "runs must ascend and not overlap"
         );
         assert!(
             offset + bytes.len() <= PAGE_BYTES,
             "a run must not leave its page"
         );
-        self.run_end = offset + bytes.len();
-        if let Some(last) = self.adjacent_run(offset) {
-            let length = u16_at(&self.runs, last + 2) + bytes.len() as u16;
-            self.runs[last + 2..].copy_from_slice(&length.to_le_bytes());
+        self.extent_end = offset + bytes.len();
+        if let Some(last) = self.adjacent_extent(offset) {
+            let length = u16_at(&self.extents, last + 2) + bytes.len() as u16;
+            self.extents[last + 2..].copy_from_slice(&length.to_le_bytes());
         } else {
-            self.runs.extend_from_slice(&(offset as u16).to_le_bytes());
-            self.runs
+            self.extents
+                .extend_from_slice(&(offset as u16).to_le_bytes());
+            self.extents
                 .extend_from_slice(&(bytes.len() as u16).to_le_bytes());
         }
         self.payload.extend_from_slice(bytes);
@@ -276,21 +280,22 @@ impl WriteSetBuilder {
         WriteSet(exact)
     }
 
-    /// Position in `runs` of the last run, if it ends exactly at `offset`.
-    fn adjacent_run(&self, offset: usize) -> Option<usize> {
-        let last = self.runs.len().checked_sub(RUN_HEADER)?;
-        let end = usize::from(u16_at(&self.runs, last)) + usize::from(u16_at(&self.runs, last + 2));
+    /// Position in `extents` of the last run, if it ends exactly at `offset`.
+    fn adjacent_extent(&self, offset: usize) -> Option<usize> {
+        let last = self.extents.len().checked_sub(EXTENT_HEADER)?;
+        let end =
+            usize::from(u16_at(&self.extents, last)) + usize::from(u16_at(&self.extents, last + 2));
         (end == offset).then_some(last)
     }
 
     fn close_page(&mut self) {
         let Some(page) = self.page.take() else { return };
-        let runs = (self.runs.len() / RUN_HEADER) as u16;
+        let extents = (self.extents.len() / EXTENT_HEADER) as u16;
         self.encoded.extend_from_slice(&page.0.to_le_bytes());
-        self.encoded.extend_from_slice(&runs.to_le_bytes());
+        self.encoded.extend_from_slice(&extents.to_le_bytes());
         self.encoded
             .extend_from_slice(&(self.payload.len() as u16).to_le_bytes());
-        self.encoded.append(&mut self.runs);
+        self.encoded.append(&mut self.extents);
         self.encoded.append(&mut self.payload);
     }
 }
@@ -303,7 +308,7 @@ fn check_section(bytes: &[u8], previous: Option<PageNumber>) -> Result<usize, &'
     if previous.is_some_and(|previous| previous >= page_of(bytes)) {
         return Err("pages do not ascend");
     }
-    let count = run_count(bytes);
+    let count = extent_count(bytes);
     if count == 0 {
         return Err("section without runs");
     }
@@ -313,20 +318,20 @@ fn check_section(bytes: &[u8], previous: Option<PageNumber>) -> Result<usize, &'
     }
     let (mut end, mut payload) = (0, 0);
     for header in
-        bytes[SECTION_HEADER..SECTION_HEADER + RUN_HEADER * count].chunks_exact(RUN_HEADER)
+        bytes[SECTION_HEADER..SECTION_HEADER + EXTENT_HEADER * count].chunks_exact(EXTENT_HEADER)
     {
-        let (offset, run) = (
+        let (offset, extent) = (
             usize::from(u16_at(header, 0)),
             usize::from(u16_at(header, 2)),
         );
-        if run == 0 {
+        if extent == 0 {
             return Err("empty run");
         }
         if offset < end {
             return Err("runs overlap or do not ascend");
         }
-        end = offset + run;
-        payload += run;
+        end = offset + extent;
+        payload += extent;
     }
     if end > PAGE_BYTES {
         return Err("run leaves its page");
@@ -343,7 +348,7 @@ fn page_of(section: &[u8]) -> PageNumber {
     ]))
 }
 
-fn run_count(section: &[u8]) -> usize {
+fn extent_count(section: &[u8]) -> usize {
     usize::from(u16_at(section, 4))
 }
 
@@ -352,7 +357,7 @@ fn payload_length(section: &[u8]) -> usize {
 }
 
 fn section_length(section: &[u8]) -> usize {
-    SECTION_HEADER + RUN_HEADER * run_count(section) + payload_length(section)
+    SECTION_HEADER + EXTENT_HEADER * extent_count(section) + payload_length(section)
 }
 
 fn u16_at(bytes: &[u8], at: usize) -> u16 {
@@ -374,28 +379,31 @@ mod tests {
     }
 
     #[test]
-    fn what_was_pushed_is_read_back_with_adjacent_runs_joined() {
+    fn round_trip_merges_adjacent_extents() {
         let set = WriteSet::parse(sample().as_bytes().clone()).unwrap();
-        let runs: Vec<_> = set
+        let extents: Vec<_> = set
             .sections()
             .flat_map(|s| {
-                s.runs()
+                s.extents()
                     .map(move |r| (s.page().0, r.offset, r.bytes.to_vec()))
             })
             .collect();
         assert_eq!(
-            runs,
+            extents,
             [
                 (3, 0, b"abcd".to_vec()),
                 (3, 100, b"x".to_vec()),
                 (9, 4095, b"z".to_vec())
             ]
         );
-        assert_eq!(set.sections().next().unwrap().lines(), LineMask(0b11));
+        assert_eq!(
+            set.sections().next().unwrap().cache_lines(),
+            CacheLineMask(0b11)
+        );
     }
 
     #[test]
-    fn every_truncation_is_refused_or_ends_at_a_section() {
+    fn truncation_is_rejected_except_at_section_boundary() {
         let whole = sample().as_bytes().clone();
         let first = set_length(&whole);
         for length in 1..whole.len() {
@@ -405,16 +413,19 @@ mod tests {
     }
 
     #[test]
-    fn a_restriction_keeps_just_the_pages_asked_for() {
+    fn filter_keeps_exactly_the_selected_pages() {
         let mut builder = WriteSetBuilder::new();
         (0..6).for_each(|page| builder.push(PageNumber(page), 8, &[page as u8; 3]));
         let whole = builder.finish();
         for mask in 0u32..64 {
-            let part = whole.restrict(|page| mask >> page.0 & 1 == 1);
-            let pages: Vec<u32> = part.sections().map(|section| section.page().0).collect();
+            let filtered = whole.filter_pages(|page| mask >> page.0 & 1 == 1);
+            let pages: Vec<u32> = filtered
+                .sections()
+                .map(|section| section.page().0)
+                .collect();
             let expected: Vec<u32> = (0..6).filter(|page| mask >> page & 1 == 1).collect();
             assert_eq!(pages, expected);
-            assert!(WriteSet::parse(part.as_bytes().clone()).is_ok());
+            assert!(WriteSet::parse(filtered.as_bytes().clone()).is_ok());
         }
     }
 
@@ -424,9 +435,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parse_never_panics_and_what_it_accepts_iterates(bytes: Vec<u8>) {
+        fn arbitrary_input_is_rejected_or_iterable(bytes: Vec<u8>) {
             if let Ok(set) = WriteSet::parse(Bytes::from(bytes)) {
-                let touched: usize = set.sections().map(|s| s.lines().count()).sum();
+                let touched: usize = set.sections().map(|s| s.cache_lines().count()).sum();
                 prop_assert!(set.is_empty() || touched > 0);
             }
         }
@@ -437,7 +448,7 @@ mod tests {
             let at = at % bytes.len();
             bytes[at] = value;
             if let Ok(set) = WriteSet::parse(Bytes::from(bytes)) {
-                set.sections().for_each(|s| s.runs().for_each(drop));
+                set.sections().for_each(|s| s.extents().for_each(drop));
             }
         }
     }

@@ -26,11 +26,11 @@ struct Arguments {
 
 /// One line of the chat.
 #[plain]
-struct Line {
+struct Message {
     /// The life of the station that said it: names may be the same, lives never are.
     from: u64,
     /// It is the last one from there.
-    is_farewell: u64,
+    is_last: u64,
     name: HeapStr,
     text: HeapStr,
 }
@@ -39,45 +39,45 @@ struct Line {
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
     let heap = arguments.join.open()?;
-    let (mut speaker, listener) = (heap.station()?, heap.station()?);
-    let lines = speaker.transaction(|tx| tx.named::<HeapVec<Line>>("chat"))?;
-    let me = speaker.incarnation().0;
-    let listening = std::thread::spawn(move || listen(listener, lines, me));
-    let mut say = |text: &str, is_farewell: bool| {
-        speaker.transaction(|tx| {
-            let line = Line {
+    let (mut sender, receiver) = (heap.station()?, heap.station()?);
+    let messages = sender.transaction(|tx| tx.named::<HeapVec<Message>>("chat"))?;
+    let me = sender.incarnation().0;
+    let printer = std::thread::spawn(move || print_messages(receiver, messages, me));
+    let mut send = |text: &str, is_last: bool| {
+        sender.transaction(|tx| {
+            let message = Message {
                 from: me,
-                is_farewell: is_farewell.into(),
+                is_last: is_last.into(),
                 name: HeapStr::new(tx, &arguments.name)?,
                 text: HeapStr::new(tx, text)?,
             };
-            lines.push(tx, line)
+            messages.push(tx, message)
         })
     };
-    say("has joined", false)?;
+    send("has joined", false)?;
     for line in io::stdin().lock().lines() {
-        say(&line?, false)?;
+        send(&line?, false)?;
     }
-    say("has left", true)?;
-    listening.join().expect("the listener does not panic")?;
+    send("has left", true)?;
+    printer.join().expect("the listener does not panic")?;
     Ok(())
 }
 
 /// Prints all lines from the first on, each as soon as it is there, until our own farewell.
-fn listen(mut station: Station, lines: HeapVec<Line>, me: u64) -> plurix::Result<()> {
+fn print_messages(mut station: Station, messages: HeapVec<Message>, me: u64) -> plurix::Result<()> {
     station.latest()?;
     let mut shown = 0;
     loop {
-        let (line, text) = station.transaction(|tx| {
-            let Some(line) = lines.get(tx, shown)? else {
+        let (message, text) = station.transaction(|tx| {
+            let Some(message) = messages.get(tx, shown)? else {
                 return Err(tx.wait_for_change());
             };
-            let (name, text) = (line.name.as_str(tx)?, line.text.as_str(tx)?);
-            Ok((*line, format!("{name}: {text}")))
+            let (name, text) = (message.name.as_str(tx)?, message.text.as_str(tx)?);
+            Ok((*message, format!("{name}: {text}")))
         })?;
         println!("{text}");
         shown += 1;
-        if line.from == me && line.is_farewell == 1 {
+        if message.from == me && message.is_last == 1 {
             return Ok(());
         }
     }

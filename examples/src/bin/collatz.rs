@@ -6,7 +6,7 @@
 
 use clap::Parser;
 use plurix::plain;
-use plurix::team::{self, Consistency, Program, Region, RegionOptions, Setup, Turn, Worker};
+use plurix::team::{self, Consistency, Phase, Program, Region, RegionOptions, Setup, Worker};
 
 /// Finds the number with the longest Collatz sequence.
 #[derive(Debug, Parser)]
@@ -21,10 +21,10 @@ struct Collatz {
 }
 
 /// The team looks at so many numbers between two barriers.
-const AT_ONCE: usize = 500_000;
+const NUMBERS_PER_PHASE: usize = 500_000;
 
 #[plain]
-struct Memory {
+struct Regions {
     /// By number.
     steps: Region<u16>,
     /// Most steps, and the number that takes them.
@@ -32,12 +32,12 @@ struct Memory {
 }
 
 impl Program for Collatz {
-    type Data = Memory;
+    type Data = Regions;
     type Output = [u64; 2];
 
-    fn setup(&self, setup: &mut Setup<'_, '_>) -> plurix::Result<Memory> {
+    fn setup(&self, setup: &mut Setup<'_, '_>) -> plurix::Result<Regions> {
         let transactional = RegionOptions::default().consistency(Consistency::Transactional);
-        Ok(Memory {
+        Ok(Regions {
             steps: setup.region(self.below)?,
             longest: setup.region_with(2, &transactional)?,
         })
@@ -46,38 +46,38 @@ impl Program for Collatz {
     fn phase(
         &self,
         worker: &mut Worker<'_>,
-        memory: &Memory,
+        regions: &Regions,
         phase: u64,
-    ) -> plurix::Result<Turn<[u64; 2]>> {
-        let first = phase as usize * AT_ONCE;
+    ) -> plurix::Result<Phase<[u64; 2]>> {
+        let first = phase as usize * NUMBERS_PER_PHASE;
         if first >= self.below {
-            let longest = memory.longest;
+            let longest = regions.longest;
             let found = worker.atomically(0, |worker| {
                 let longest = worker.read(longest, 0..2)?;
                 Ok([longest[0], longest[1]])
             })?;
-            return Ok(Turn::Done(found));
+            return Ok(Phase::Done(found));
         }
-        let part = worker.part(AT_ONCE.min(self.below - first));
-        let part = first + part.start..first + part.end;
+        let chunk = worker.chunk(NUMBERS_PER_PHASE.min(self.below - first));
+        let chunk = first + chunk.start..first + chunk.end;
         let mut best = [0, 0];
-        let mut steps = worker.write(memory.steps, part.clone())?;
-        for (place, number) in steps.iter_mut().zip(part) {
-            *place = steps_from(number as u64);
-            if u64::from(*place) > best[0] {
-                best = [u64::from(*place), number as u64];
+        let mut steps = worker.write(regions.steps, chunk.clone())?;
+        for (slot, number) in steps.iter_mut().zip(chunk) {
+            *slot = steps_from(number as u64);
+            if u64::from(*slot) > best[0] {
+                best = [u64::from(*slot), number as u64];
             }
         }
         drop(steps);
         worker.atomically(0, |worker| {
-            let mut longest = worker.write(memory.longest, 0..2)?;
+            let mut longest = worker.write(regions.longest, 0..2)?;
             // Of two that are as long, the lower number is the record, whoever came first.
             if best[0] > longest[0] || best[0] == longest[0] && best[1] < longest[1] {
                 longest.copy_from_slice(&best);
             }
             Ok(())
         })?;
-        Ok(Turn::Next)
+        Ok(Phase::Continue)
     }
 }
 

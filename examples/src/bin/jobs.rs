@@ -63,10 +63,10 @@ struct Arguments {
 /// The root that is set once no more jobs will come.
 const CLOSED: &str = "closed";
 /// What is kept of a job's output.
-const OUTPUT_LINES_MAX: usize = 5;
-const OUTPUT_BYTES_MAX: u64 = 2048;
+const MAX_OUTPUT_LINES: usize = 5;
+const MAX_OUTPUT_BYTES: u64 = 2048;
 /// An idle worker looks for jobs of the dead this often: no change of the heap tells of a death.
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
+const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The exit code of a job that has none: it, or its worker, was killed.
 const KILLED: i64 = -1;
 
@@ -85,7 +85,7 @@ struct Job {
     state: u64,
     /// How often it was begun, and how often it may be.
     attempts: u64,
-    attempts_max: u64,
+    max_attempts: u64,
     /// The life of the station that runs it, or was the last to run it.
     owner: u64,
     /// The process of that station.
@@ -97,26 +97,26 @@ struct Job {
 
 /// The two structures in the heap.
 #[derive(Clone, Copy)]
-struct Board {
+struct Scheduler {
     waiting: HeapQueue<u64>,
     jobs: HeapMap<u64, Job>,
 }
 
 /// What a worker has taken.
-struct Taken {
+struct ClaimedJob {
     number: u64,
     attempt: u64,
     command: String,
 }
 
 enum Next {
-    Run(Taken),
-    LookAround,
-    End,
+    Run(ClaimedJob),
+    CheckOrphans,
+    Exit,
 }
 
 /// What the first process tells of a job.
-struct Told {
+struct JobReport {
     number: u64,
     job: Job,
     command: String,
@@ -133,13 +133,13 @@ fn main() -> Result<ExitCode> {
     let commands = commands(&arguments)?;
     let heap = arguments.join.open()?;
     let mut station = heap.station()?;
-    let board = submit(&mut station, &commands, arguments.attempts)?;
+    let scheduler = submit(&mut station, &commands, arguments.attempts)?;
     let supervisors = (0..arguments.workers).map(|_| {
         let (address, interrupt) = (heap.address.clone(), station.interrupt_handle());
         std::thread::spawn(move || supervise(&address).inspect_err(|_| interrupt.interrupt()))
     });
     let supervisors: Vec<_> = supervisors.collect();
-    let told = wait(&mut station, board, commands.len());
+    let reports = wait_for_results(&mut station, scheduler, commands.len());
     heap.station()?.transaction(|tx| {
         let closed = tx.alloc(1u64)?;
         tx.set_root(CLOSED, closed)
@@ -147,7 +147,7 @@ fn main() -> Result<ExitCode> {
     for supervisor in supervisors {
         supervisor.join().expect("a supervisor does not panic")?;
     }
-    tell(&told?, arguments.json)
+    print_reports(&reports?, arguments.json)
 }
 
 /// Runs a worker process, and another one whenever it is killed, until one exits.
@@ -180,7 +180,7 @@ fn commands(arguments: &Arguments) -> Result<Vec<String>> {
             lines.retain(|line| !line.trim().is_empty());
             lines
         }
-        None if arguments.commands.is_empty() => demonstration(),
+        None if arguments.commands.is_empty() => demo_commands(),
         None => arguments.commands.clone(),
     };
     ensure!(!commands.is_empty(), "there is no command to run");
@@ -188,13 +188,13 @@ fn commands(arguments: &Arguments) -> Result<Vec<String>> {
 }
 
 /// The shell's parent is the worker; so one of these jobs kills the worker that runs it.
-fn demonstration() -> Vec<String> {
+fn demo_commands() -> Vec<String> {
     let mut commands = vec!["test $ATTEMPT -gt 1 || kill -9 $PPID; echo survived".to_owned()];
     commands.extend((2..=8).map(|i| format!("sleep 0.1; echo {i} squared is $(({i} * {i}))")));
     commands
 }
 
-impl Board {
+impl Scheduler {
     fn open(tx: &mut Transaction<'_>) -> plurix::Result<Self> {
         Ok(Self {
             waiting: tx.named("waiting")?,
@@ -208,19 +208,19 @@ impl Board {
     }
 
     /// Takes a job, or waits a while for one, or for the end of all.
-    fn take(self, tx: &mut Transaction<'_>) -> plurix::Result<Next> {
+    fn claim(self, tx: &mut Transaction<'_>) -> plurix::Result<Next> {
         if tx.find_root::<u64>(CLOSED)?.is_some() {
-            return Ok(Next::End);
+            return Ok(Next::Exit);
         }
-        let Some(number) = self.waiting.pop_wait_for(tx, LOOK_AGAIN)? else {
-            return Ok(Next::LookAround);
+        let Some(number) = self.waiting.pop_wait_for(tx, ORPHAN_CHECK_INTERVAL)? else {
+            return Ok(Next::CheckOrphans);
         };
-        let life = tx.incarnation().0;
+        let incarnation = tx.incarnation().0;
         let job = self.job(tx, number)?;
-        (job.state, job.owner, job.process) = (RUNNING, life, std::process::id().into());
+        (job.state, job.owner, job.process) = (RUNNING, incarnation, std::process::id().into());
         job.attempts += 1;
         let (attempt, command) = (job.attempts, job.command);
-        Ok(Next::Run(Taken {
+        Ok(Next::Run(ClaimedJob {
             number,
             attempt,
             command: command.as_str(tx)?.to_owned(),
@@ -228,7 +228,7 @@ impl Board {
     }
 
     /// Ends the attempts whose workers are dead.
-    fn look_around(self, tx: &mut Transaction<'_>) -> plurix::Result<()> {
+    fn recover_orphans(self, tx: &mut Transaction<'_>) -> plurix::Result<()> {
         let mut orphans = Vec::new();
         for entry in self.jobs.iter(tx)? {
             let (number, job) = entry?;
@@ -243,11 +243,16 @@ impl Board {
 
     /// The worker's last word on a job that it has taken. If it was taken for dead meanwhile, the job is
     /// another's, and what it has found does not count.
-    fn record(self, tx: &mut Transaction<'_>, number: u64, ran: &Ran) -> plurix::Result<()> {
-        let life = tx.incarnation().0;
+    fn record(
+        self,
+        tx: &mut Transaction<'_>,
+        number: u64,
+        result: &CommandResult,
+    ) -> plurix::Result<()> {
+        let incarnation = tx.incarnation().0;
         let job = self.job(tx, number)?;
-        if (job.state, job.owner) == (RUNNING, life) {
-            self.end_attempt(tx, number, ran.code, &ran.output)?;
+        if (job.state, job.owner) == (RUNNING, incarnation) {
+            self.end_attempt(tx, number, result.code, &result.output)?;
         }
         Ok(())
     }
@@ -264,12 +269,12 @@ impl Board {
         job.code = code;
         job.state = match code {
             0 => DONE,
-            _ if job.attempts < job.attempts_max => WAITING,
+            _ if job.attempts < job.max_attempts => WAITING,
             _ => FAILED,
         };
         job.results += u64::from(job.state != WAITING);
-        let (state, before) = (job.state, std::mem::replace(&mut job.output, output));
-        before.destroy(tx)?;
+        let (state, old_output) = (job.state, std::mem::replace(&mut job.output, output));
+        old_output.destroy(tx)?;
         match state {
             WAITING => self.waiting.push(tx, number),
             _ => Ok(()),
@@ -278,56 +283,60 @@ impl Board {
 }
 
 /// All jobs are there at once, or none is.
-fn submit(station: &mut Station, commands: &[String], attempts_max: u64) -> plurix::Result<Board> {
+fn submit(
+    station: &mut Station,
+    commands: &[String],
+    max_attempts: u64,
+) -> plurix::Result<Scheduler> {
     station.transaction(|tx| {
-        let board = Board::open(tx)?;
+        let scheduler = Scheduler::open(tx)?;
         for (number, command) in (1..).zip(commands) {
             let job = Job {
                 command: HeapStr::new(tx, command)?,
                 output: HeapStr::new(tx, "")?,
                 state: WAITING,
                 attempts: 0,
-                attempts_max,
+                max_attempts,
                 owner: 0,
                 process: 0,
                 code: 0,
                 results: 0,
             };
-            board.jobs.insert(tx, number, job)?;
-            board.waiting.push(tx, number)?;
+            scheduler.jobs.insert(tx, number, job)?;
+            scheduler.waiting.push(tx, number)?;
         }
-        Ok(board)
+        Ok(scheduler)
     })
 }
 
 /// Takes jobs and runs them, until there will be no more.
 fn work(station: &mut Station) -> Result<()> {
-    let board = station.transaction(Board::open)?;
+    let scheduler = station.transaction(Scheduler::open)?;
     loop {
-        let step = match station.transaction(|tx| board.take(tx)) {
-            Ok(Next::End) => return Ok(()),
-            Ok(Next::LookAround) => station.transaction(|tx| board.look_around(tx)),
-            Ok(Next::Run(taken)) => {
-                let ran = run(&taken)?;
-                station.transaction(|tx| board.record(tx, taken.number, &ran))
+        let outcome = match station.transaction(|tx| scheduler.claim(tx)) {
+            Ok(Next::Exit) => return Ok(()),
+            Ok(Next::CheckOrphans) => station.transaction(|tx| scheduler.recover_orphans(tx)),
+            Ok(Next::Run(claimed)) => {
+                let result = run(&claimed)?;
+                station.transaction(|tx| scheduler.record(tx, claimed.number, &result))
             }
             Err(error) => Err(error),
         };
-        match step {
+        match outcome {
             // The station was taken for dead and has a new life; what it had taken is an orphan.
             Err(error) if matches!(error.kind(), ErrorKind::OutcomeUnknown) => {}
-            step => step?,
+            outcome => outcome?,
         }
     }
 }
 
-struct Ran {
+struct CommandResult {
     code: i64,
     output: String,
 }
 
 /// Runs a command, and keeps the first lines of what it prints.
-fn run(taken: &Taken) -> Result<Ran> {
+fn run(claimed: &ClaimedJob) -> Result<CommandResult> {
     let (output, writer) = io::pipe()?;
     // Whatever becomes of this process, its end closes the guard's input: then all that the command has
     // started is killed, for another worker runs it again. The guard is there first, and its group is the
@@ -339,9 +348,9 @@ fn run(taken: &Taken) -> Result<Ran> {
         .spawn()
         .context("cannot start a shell")?;
     let mut child = Command::new("sh")
-        .args(["-c", &taken.command])
-        .env("JOB", taken.number.to_string())
-        .env("ATTEMPT", taken.attempt.to_string())
+        .args(["-c", &claimed.command])
+        .env("JOB", claimed.number.to_string())
+        .env("ATTEMPT", claimed.attempt.to_string())
         .stdin(Stdio::null())
         .stdout(writer.try_clone()?)
         .stderr(writer)
@@ -349,68 +358,75 @@ fn run(taken: &Taken) -> Result<Ran> {
         .spawn()
         .context("cannot start a shell")?;
     let mut output = BufReader::new(output);
-    let mut kept = Vec::new();
+    let mut captured = Vec::new();
     output
         .by_ref()
-        .take(OUTPUT_BYTES_MAX)
-        .read_to_end(&mut kept)?;
+        .take(MAX_OUTPUT_BYTES)
+        .read_to_end(&mut captured)?;
     // A command that cannot write would not end as it does elsewhere.
     io::copy(&mut output, &mut io::sink())?;
     let status = child.wait()?;
     guard.kill()?;
     guard.wait()?;
-    let kept = String::from_utf8_lossy(&kept);
-    let lines: Vec<&str> = kept.lines().take(OUTPUT_LINES_MAX).collect();
-    Ok(Ran {
+    let captured = String::from_utf8_lossy(&captured);
+    let lines: Vec<&str> = captured.lines().take(MAX_OUTPUT_LINES).collect();
+    Ok(CommandResult {
         code: status.code().map_or(KILLED, i64::from),
         output: lines.join("\n"),
     })
 }
 
 /// Sleeps until all jobs have their result.
-fn wait(station: &mut Station, board: Board, count: usize) -> plurix::Result<Vec<Told>> {
+fn wait_for_results(
+    station: &mut Station,
+    scheduler: Scheduler,
+    count: usize,
+) -> plurix::Result<Vec<JobReport>> {
     station.transaction(|tx| {
-        let mut told = Vec::with_capacity(count);
-        for entry in board.jobs.iter(tx)? {
+        let mut reports = Vec::with_capacity(count);
+        for entry in scheduler.jobs.iter(tx)? {
             let (number, job) = entry?;
             if job.results == 0 {
                 return Err(tx.wait_for_change());
             }
-            told.push(Told {
+            reports.push(JobReport {
                 number: *number,
                 job: *job,
                 command: job.command.as_str(tx)?.to_owned(),
                 output: job.output.as_str(tx)?.to_owned(),
             });
         }
-        told.sort_by_key(|told| told.number);
-        Ok(told)
+        reports.sort_by_key(|report| report.number);
+        Ok(reports)
     })
 }
 
-fn tell(told: &[Told], json: bool) -> Result<ExitCode> {
+fn print_reports(reports: &[JobReport], json: bool) -> Result<ExitCode> {
     match json {
         true => {
-            let objects: Vec<String> = told.iter().map(object).collect();
+            let objects: Vec<String> = reports.iter().map(to_json).collect();
             println!("[\n{}\n]", objects.join(",\n"));
         }
-        false => told.iter().for_each(line),
+        false => reports.iter().for_each(print_text),
     }
-    let failed = told.iter().filter(|told| told.job.state == FAILED).count();
-    let again: u64 = told.iter().map(|told| told.job.attempts - 1).sum();
+    let failed = reports
+        .iter()
+        .filter(|report| report.job.state == FAILED)
+        .count();
+    let retries: u64 = reports.iter().map(|report| report.job.attempts - 1).sum();
     eprintln!(
-        "{} jobs: {} done, {failed} failed; {again} more attempts than jobs",
-        told.len(),
-        told.len() - failed
+        "{} jobs: {} done, {failed} failed; {retries} more attempts than jobs",
+        reports.len(),
+        reports.len() - failed
     );
-    let once = told.iter().all(|told| told.job.results == 1);
+    let once = reports.iter().all(|report| report.job.results == 1);
     ensure!(once, "a result was recorded more than once");
     Ok(ExitCode::from(u8::from(failed > 0)))
 }
 
-fn line(told: &Told) {
-    let Told { number, job, .. } = told;
-    let ended = match job.code {
+fn print_text(report: &JobReport) {
+    let JobReport { number, job, .. } = report;
+    let status = match job.code {
         KILLED => "killed".to_owned(),
         code => format!("exit {code}"),
     };
@@ -418,16 +434,16 @@ fn line(told: &Told) {
         attempts, process, ..
     } = job;
     println!(
-        "job {number}: {ended}, attempt {attempts}, process {process}: {}",
-        told.command
+        "job {number}: {status}, attempt {attempts}, process {process}: {}",
+        report.command
     );
-    for line in told.output.lines() {
+    for line in report.output.lines() {
         println!("    {line}");
     }
 }
 
-fn object(told: &Told) -> String {
-    let Told { number, job, .. } = told;
+fn to_json(report: &JobReport) -> String {
+    let JobReport { number, job, .. } = report;
     let state = if job.state == DONE { "done" } else { "failed" };
     let code = match job.code {
         KILLED => "null".to_owned(),
@@ -436,9 +452,9 @@ fn object(told: &Told) -> String {
     format!(
         "  {{\"job\": {number}, \"command\": {}, \"state\": \"{state}\", \"exit_code\": {code}, \
          \"attempts\": {}, \"results\": {}, \"output\": {}}}",
-        Value::from(&*told.command),
+        Value::from(&*report.command),
         job.attempts,
         job.results,
-        Value::from(&*told.output)
+        Value::from(&*report.output)
     )
 }

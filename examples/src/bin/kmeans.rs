@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use plurix::plain;
-use plurix::team::{self, Program, Region, Setup, Turn, Worker};
+use plurix::team::{self, Phase, Program, Region, Setup, Worker};
 
 /// Finds clusters of points.
 #[derive(Parser)]
@@ -37,7 +37,7 @@ const K: usize = 5;
 type Centroids = [Point; K];
 /// For each cluster: sum of x, sum of y, and how many points.
 type Sums = [[f64; 3]; K];
-const PARTS: usize = 16;
+const CHUNKS: usize = 16;
 
 #[derive(Debug)]
 struct KMeans {
@@ -58,7 +58,7 @@ impl Program for KMeans {
     type Output = Centroids;
 
     fn setup(&self, setup: &mut Setup<'_, '_>) -> plurix::Result<Self::Data> {
-        Ok([setup.region(PARTS)?, setup.region(PARTS)?])
+        Ok([setup.region(CHUNKS)?, setup.region(CHUNKS)?])
     }
 
     fn phase(
@@ -66,56 +66,56 @@ impl Program for KMeans {
         worker: &mut Worker<'_>,
         chunks: &Self::Data,
         phase: u64,
-    ) -> plurix::Result<Turn<Centroids>> {
+    ) -> plurix::Result<Phase<Centroids>> {
         let round = phase as usize;
         let centroids = if round == 0 {
-            first(&self.points)
+            initial_centroids(&self.points)
         } else {
-            let previous = worker.read(chunks[(round - 1) % 2], 0..PARTS)?;
+            let previous = worker.read(chunks[(round - 1) % 2], 0..CHUNKS)?;
             let sums: Vec<Sums> = previous.iter().map(|chunk| chunk.sums).collect();
-            moved(&sums, &previous[0].centroids)
+            update_centroids(&sums, &previous[0].centroids)
         };
         if round == self.rounds {
-            return Ok(Turn::Done(centroids));
+            return Ok(Phase::Done(centroids));
         }
-        let ranges: Vec<_> = parts(self.points.len()).collect();
-        for index in worker.part(PARTS) {
+        let ranges: Vec<_> = chunk_ranges(self.points.len()).collect();
+        for index in worker.chunk(CHUNKS) {
             let sums = assign(&self.points[ranges[index].clone()], &centroids);
             worker.write_from(chunks[round % 2], index, &[Chunk { sums, centroids }])?;
         }
-        Ok(Turn::Next)
+        Ok(Phase::Continue)
     }
 }
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    let (points, rounds) = (read_or_make(&arguments)?, arguments.rounds);
+    let (points, rounds) = (read_or_generate(&arguments)?, arguments.rounds);
     ensure!(points.len() >= K, "at least {K} points are needed");
     let done = team::launch(KMeans { points, rounds })?;
     for [x, y] in done.output {
         println!("centroid {x:9.4} {y:9.4}");
     }
-    let expected = alone(&done.program.points, rounds);
+    let expected = sequential_kmeans(&done.program.points, rounds);
     ensure!(done.output == expected, "one thread finds other centroids");
     println!("the same, bit by bit, as one thread finds");
     Ok(())
 }
 
 /// The reference: the same on one thread, without a heap.
-fn alone(points: &[Point], rounds: usize) -> Centroids {
-    (0..rounds).fold(first(points), |centroids, _| {
-        let sums: Vec<Sums> = parts(points.len())
+fn sequential_kmeans(points: &[Point], rounds: usize) -> Centroids {
+    (0..rounds).fold(initial_centroids(points), |centroids, _| {
+        let sums: Vec<Sums> = chunk_ranges(points.len())
             .map(|range| assign(&points[range], &centroids))
             .collect();
-        moved(&sums, &centroids)
+        update_centroids(&sums, &centroids)
     })
 }
 
-fn parts(len: usize) -> impl Iterator<Item = std::ops::Range<usize>> {
-    (0..PARTS).map(move |part| len * part / PARTS..len * (part + 1) / PARTS)
+fn chunk_ranges(len: usize) -> impl Iterator<Item = std::ops::Range<usize>> {
+    (0..CHUNKS).map(move |chunk| len * chunk / CHUNKS..len * (chunk + 1) / CHUNKS)
 }
 
-fn first(points: &[Point]) -> Centroids {
+fn initial_centroids(points: &[Point]) -> Centroids {
     std::array::from_fn(|k| points[k * points.len() / K])
 }
 
@@ -131,20 +131,22 @@ fn assign(points: &[Point], centroids: &Centroids) -> Sums {
     sums
 }
 
-fn moved(parts: &[Sums], before: &Centroids) -> Centroids {
+fn update_centroids(chunk_sums: &[Sums], previous: &Centroids) -> Centroids {
     std::array::from_fn(|k| {
-        let total = |i: usize| parts.iter().map(|part| part[k][i]).sum::<f64>();
+        let total = |i: usize| chunk_sums.iter().map(|chunk| chunk[k][i]).sum::<f64>();
         match total(2) {
-            0.0 => before[k],
+            0.0 => previous[k],
             count => [total(0) / count, total(1) / count],
         }
     })
 }
 
-fn read_or_make(arguments: &Arguments) -> Result<Vec<Point>> {
+fn read_or_generate(arguments: &Arguments) -> Result<Vec<Point>> {
     let Some(path) = &arguments.points else {
         let mut state = arguments.seed;
-        return Ok((0..arguments.count).map(|_| made(&mut state)).collect());
+        return Ok((0..arguments.count)
+            .map(|_| random_point(&mut state))
+            .collect());
     };
     let text =
         std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
@@ -152,20 +154,20 @@ fn read_or_make(arguments: &Arguments) -> Result<Vec<Point>> {
         let point = line
             .split_once(',')
             .and_then(|(x, y)| Some([x.trim().parse().ok()?, y.trim().parse().ok()?]));
-        let place = format!("{}:{}", path.display(), number + 1);
-        point.with_context(|| format!("{place}: two numbers x,y are needed, not {line:?}"))
+        let location = format!("{}:{}", path.display(), number + 1);
+        point.with_context(|| format!("{location}: two numbers x,y are needed, not {line:?}"))
     };
     text.lines().enumerate().map(read).collect()
 }
 
 /// A point around one of five places (random numbers: Knuth's 64-bit congruential generator).
-fn made(state: &mut u64) -> Point {
+fn random_point(state: &mut u64) -> Point {
     let mut random = || {
         *state = state
             .wrapping_mul(6364136223846793005)
             .wrapping_add(1442695040888963407);
         (*state >> 11) as f64 / (1u64 << 53) as f64
     };
-    let place = (random() * K as f64).floor();
-    [place * 2.0 + random(), (place * 3.0) % 7.0 + random()]
+    let cluster = (random() * K as f64).floor();
+    [cluster * 2.0 + random(), (cluster * 3.0) % 7.0 + random()]
 }

@@ -3,7 +3,7 @@
 //! Run it directly to use the threads of this machine, or as a fault-tolerant job:
 //! `plurix run --stations 4 target/release/life 1024 2000`.
 
-use plurix::team::{self, Program, Region, Setup, Turn, Worker};
+use plurix::team::{self, Phase, Program, Region, Setup, Worker};
 
 #[derive(Debug)]
 struct Life {
@@ -27,14 +27,14 @@ impl Program for Life {
         worker: &mut Worker<'_>,
         grids: &Self::Data,
         phase: u64,
-    ) -> plurix::Result<Turn<Region<u8>>> {
+    ) -> plurix::Result<Phase<Region<u8>>> {
         let (new, old) = (grids[phase as usize % 2], grids[(phase as usize + 1) % 2]);
         if phase > self.generations {
-            return Ok(Turn::Done(old));
+            return Ok(Phase::Done(old));
         }
         let n = self.side;
         let row = |y: usize| y % n * n..(y % n + 1) * n;
-        for y in worker.part(n) {
+        for y in worker.chunk(n) {
             let mut cells = worker.write(new, row(y))?;
             if phase == 0 {
                 (0..n).for_each(|x| cells[x] = u8::from((x * x + 3 * y + x * y) % 7 < 3));
@@ -48,7 +48,7 @@ impl Program for Life {
                 cells[x] = u8::from(block == 3 || block == 4 && rows[1][x] == 1);
             }
         }
-        Ok(Turn::Next)
+        Ok(Phase::Continue)
     }
 }
 

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use plurix::team::{self, Program, Region, Setup, Turn, Worker};
+use plurix::team::{self, Phase, Program, Region, Setup, Worker};
 
 /// Ranks the nodes of a graph by the links that lead to them.
 #[derive(Debug, Parser)]
@@ -31,7 +31,7 @@ struct Arguments {
     #[arg(long)]
     undirected: bool,
     /// How likely a link is followed
-    #[arg(long, default_value_t = 0.85, value_parser = fraction)]
+    #[arg(long, default_value_t = 0.85, value_parser = parse_fraction)]
     damping: f64,
     /// Rounds at most
     #[arg(long, default_value_t = 100)]
@@ -47,7 +47,7 @@ struct Arguments {
     json: bool,
 }
 
-const PARTS: usize = 16;
+const CHUNKS: usize = 16;
 
 /// Who links to whom, with nodes numbered from 0 in the order of their names.
 #[derive(Debug)]
@@ -76,7 +76,7 @@ struct PageRank {
     arguments: Arguments,
 }
 
-struct Found {
+struct Ranking {
     ranks: Vec<f64>,
     rounds: usize,
     change: f64,
@@ -90,7 +90,7 @@ impl Program for PageRank {
 
     fn setup(&self, setup: &mut Setup<'_, '_>) -> plurix::Result<Self::Data> {
         let mut iteration = || -> plurix::Result<Iteration> {
-            let (ranks, sums) = (setup.region(self.graph.names.len())?, setup.region(PARTS)?);
+            let (ranks, sums) = (setup.region(self.graph.names.len())?, setup.region(CHUNKS)?);
             Ok(Iteration { ranks, sums })
         };
         Ok([iteration()?, iteration()?])
@@ -101,22 +101,22 @@ impl Program for PageRank {
         worker: &mut Worker<'_>,
         data: &Self::Data,
         phase: u64,
-    ) -> plurix::Result<Turn<(usize, f64)>> {
+    ) -> plurix::Result<Phase<(usize, f64)>> {
         let (Self { graph, arguments }, round) = (self, phase as usize);
         let (new, old) = (data[round % 2], data[(round + 1) % 2]);
         let (nodes, damping) = (graph.names.len(), arguments.damping);
         let (sums, ranks) = (
-            worker.read(old.sums, 0..PARTS)?,
+            worker.read(old.sums, 0..CHUNKS)?,
             worker.read(old.ranks, 0..nodes)?,
         );
         let [change, dangling]: Sums = [0, 1].map(|i| sums.iter().map(|sums| sums[i]).sum());
         let change = if round > 1 { change } else { f64::INFINITY };
         if round > arguments.iterations || change < arguments.tolerance {
-            return Ok(Turn::Done((round - 1, change)));
+            return Ok(Phase::Done((round - 1, change)));
         }
         let base = (1.0 - damping + damping * dangling) / nodes as f64;
-        for chunk in worker.part(PARTS) {
-            let range = nodes * chunk / PARTS..nodes * (chunk + 1) / PARTS;
+        for chunk in worker.chunk(CHUNKS) {
+            let range = nodes * chunk / CHUNKS..nodes * (chunk + 1) / CHUNKS;
             let (mut next, mut sums) = (Vec::new(), Sums::default());
             for node in range.clone() {
                 let rank = match round {
@@ -130,25 +130,25 @@ impl Program for PageRank {
             worker.write_from(new.ranks, range.start, &next)?;
             worker.write_from(new.sums, chunk, &[sums])?;
         }
-        Ok(Turn::Next)
+        Ok(Phase::Continue)
     }
 }
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    let graph = read(&arguments.graph, arguments.undirected)?;
+    let graph = read_graph(&arguments.graph, arguments.undirected)?;
     let done = team::launch(PageRank { graph, arguments })?;
     let (rounds, change) = done.output;
-    let found = Found {
+    let ranking = Ranking {
         ranks: done.read(done.data[rounds % 2].ranks)?,
         rounds,
         change,
     };
-    tell(&done.program.graph, &found, &done.program.arguments);
+    print_ranking(&done.program.graph, &ranking, &done.program.arguments);
     Ok(())
 }
 
-fn read(path: &Path, undirected: bool) -> Result<Graph> {
+fn read_graph(path: &Path, undirected: bool) -> Result<Graph> {
     let name = path.display();
     let file = File::open(path).with_context(|| format!("cannot read {name}"))?;
     let mut edges = Vec::new();
@@ -157,7 +157,7 @@ fn read(path: &Path, undirected: bool) -> Result<Graph> {
         if line.trim().is_empty() || line.starts_with('#') {
             continue;
         }
-        let (from, to) = edge(&line).with_context(|| {
+        let (from, to) = parse_edge(&line).with_context(|| {
             format!("{name}:{number}: two numbers of nodes are needed, not {line:?}")
         })?;
         edges.push((from, to));
@@ -169,7 +169,7 @@ fn read(path: &Path, undirected: bool) -> Result<Graph> {
     Graph::new(&edges)
 }
 
-fn edge(line: &str) -> Option<(u64, u64)> {
+fn parse_edge(line: &str) -> Option<(u64, u64)> {
     let mut fields = line.split_whitespace().map(|field| field.parse().ok());
     let edge = (fields.next()??, fields.next()??);
     fields.next().is_none().then_some(edge)
@@ -216,16 +216,16 @@ impl Graph {
     }
 }
 
-fn tell(graph: &Graph, found: &Found, arguments: &Arguments) {
-    let mut order: Vec<usize> = (0..found.ranks.len()).collect();
+fn print_ranking(graph: &Graph, ranking: &Ranking, arguments: &Arguments) {
+    let mut order: Vec<usize> = (0..ranking.ranks.len()).collect();
     // The sort is stable: nodes of the same rank stay in the order of their names.
-    order.sort_by(|&a, &b| found.ranks[b].total_cmp(&found.ranks[a]));
+    order.sort_by(|&a, &b| ranking.ranks[b].total_cmp(&ranking.ranks[a]));
     order.truncate(arguments.top);
     let (nodes, links) = (graph.names.len(), graph.sources.len());
-    let (rounds, change, checksum) = (found.rounds, found.change, checksum(&found.ranks));
+    let (rounds, change, checksum) = (ranking.rounds, ranking.change, checksum(&ranking.ranks));
     let top = order
         .iter()
-        .map(|&node| (graph.names[node], found.ranks[node]));
+        .map(|&node| (graph.names[node], ranking.ranks[node]));
     if arguments.json {
         let top: Vec<String> = top
             .map(|(name, rank)| format!("    {{\"node\": {name}, \"rank\": {rank:?}}}"))
@@ -253,7 +253,7 @@ fn checksum(ranks: &[f64]) -> u64 {
     })
 }
 
-fn fraction(text: &str) -> Result<f64, String> {
+fn parse_fraction(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(value) if (0.0..1.0).contains(&value) => Ok(value),
         _ => Err("a number from 0 to less than 1 is needed".to_owned()),

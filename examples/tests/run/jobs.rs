@@ -5,16 +5,16 @@ fn jobs(arguments: &[&str]) -> (Option<i32>, String, String) {
 }
 
 #[test]
-fn results_are_told_in_order_and_a_failed_job_was_tried_again() {
+fn results_are_ordered_and_failed_jobs_are_retried() {
     let commands = ["seq 9", "echo \"so\" >&2; exit 3", "test $ATTEMPT = 2"];
     let arguments = [
         &["--workers", "2", "--attempts", "2", "--json"],
         &commands[..],
     ]
     .concat();
-    let (code, said, told) = jobs(&arguments);
-    assert_eq!(code, Some(1), "{told}");
-    let lines: Vec<&str> = said
+    let (code, stdout, stderr) = jobs(&arguments);
+    assert_eq!(code, Some(1), "{stderr}");
+    let lines: Vec<&str> = stdout
         .lines()
         .map(|line| line.trim_end_matches(','))
         .collect();
@@ -30,61 +30,63 @@ fn results_are_told_in_order_and_a_failed_job_was_tried_again() {
 
 #[test]
 fn a_job_whose_worker_was_killed_is_run_by_another() {
-    let deadly = "test $ATTEMPT -gt 1 || kill -9 $PPID; echo survived";
-    let (code, said, told) = jobs(&["--workers", "2", "--json", deadly, "echo a", "echo b"]);
-    assert_eq!(code, Some(0), "{told}");
+    let kills_worker = "test $ATTEMPT -gt 1 || kill -9 $PPID; echo survived";
+    let (code, stdout, stderr) =
+        jobs(&["--workers", "2", "--json", kills_worker, "echo a", "echo b"]);
+    assert_eq!(code, Some(0), "{stderr}");
     assert!(
-        told.contains("was killed; another takes its place"),
-        "{told}"
+        stderr.contains("was killed; another takes its place"),
+        "{stderr}"
     );
-    let first = said.lines().nth(1).unwrap();
+    let first = stdout.lines().nth(1).unwrap();
     assert!(
         first.contains(r#""attempts": 2, "results": 1, "output": "survived""#),
-        "{said}"
+        "{stdout}"
     );
-    assert_eq!(said.matches(r#""results": 1"#).count(), 3, "{said}");
+    assert_eq!(stdout.matches(r#""results": 1"#).count(), 3, "{stdout}");
 }
 
 #[test]
-fn what_a_job_has_started_ends_with_its_worker() {
+fn child_processes_are_killed_with_their_worker() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let path = file.path().display();
-    let deadly = format!(
+    let kills_worker = format!(
         "test $ATTEMPT -gt 1 || {{ sleep 1000 & echo $$ $! > {path}; kill -9 $PPID; wait; }}"
     );
-    let (code, _, told) = jobs(&["--workers", "1", &deadly]);
-    assert_eq!(code, Some(0), "{told}");
+    let (code, _, stderr) = jobs(&["--workers", "1", &kills_worker]);
+    assert_eq!(code, Some(0), "{stderr}");
     let processes = std::fs::read_to_string(&file).unwrap();
     assert_eq!(processes.split_whitespace().count(), 2);
     for process in processes.split_whitespace() {
         // One that nobody has waited for yet has no command line any more.
-        let line = format!("/proc/{process}/cmdline");
-        while std::fs::read(&line).is_ok_and(|line| !line.is_empty()) {
+        let cmdline = format!("/proc/{process}/cmdline");
+        while std::fs::read(&cmdline).is_ok_and(|cmdline| !cmdline.is_empty()) {
             std::thread::yield_now();
         }
     }
 }
 
 #[test]
-fn a_job_that_kills_every_worker_is_given_up() {
-    let (code, said, told) = jobs(&["--workers", "2", "--attempts", "2", "kill -9 $PPID", "true"]);
-    assert_eq!(code, Some(1), "{told}");
-    assert!(said.contains("job 1: killed, attempt 2"), "{said}");
-    assert!(said.contains("its worker was killed"), "{said}");
-    assert!(said.contains("job 2: exit 0, attempt 1"), "{said}");
+fn job_that_kills_every_worker_eventually_fails() {
+    let (code, stdout, stderr) =
+        jobs(&["--workers", "2", "--attempts", "2", "kill -9 $PPID", "true"]);
+    assert_eq!(code, Some(1), "{stderr}");
+    assert!(stdout.contains("job 1: killed, attempt 2"), "{stdout}");
+    assert!(stdout.contains("its worker was killed"), "{stdout}");
+    assert!(stdout.contains("job 2: exit 0, attempt 1"), "{stdout}");
 }
 
 #[test]
-fn what_cannot_be_run_is_refused_before_anything_is_started() {
-    let (code, _, told) = jobs(&["--file", "/no/such/file"]);
+fn invalid_input_is_rejected_at_startup() {
+    let (code, _, stderr) = jobs(&["--file", "/no/such/file"]);
     assert_eq!(code, Some(1));
     assert_eq!(
-        told.lines().next(),
+        stderr.lines().next(),
         Some("Error: cannot read /no/such/file")
     );
     let (code, ..) = jobs(&["--workers", "0"]);
     assert_eq!(code, Some(2));
-    let (code, _, told) = jobs(&["--file", "/dev/null"]);
+    let (code, _, stderr) = jobs(&["--file", "/dev/null"]);
     assert_eq!(code, Some(1));
-    assert!(told.contains("there is no command to run"), "{told}");
+    assert!(stderr.contains("there is no command to run"), "{stderr}");
 }

@@ -36,9 +36,9 @@ fn run(program: &str, arguments: &[&str], input: &str) -> (Option<i32>, String, 
 /// The output of a program that succeeds.
 #[track_caller]
 fn output(program: &str, arguments: &[&str], input: &str) -> String {
-    let (code, said, told) = run(program, arguments, input);
-    assert_eq!(code, Some(0), "{told}");
-    said
+    let (code, stdout, stderr) = run(program, arguments, input);
+    assert_eq!(code, Some(0), "{stderr}");
+    stdout
 }
 
 /// The output of a team program, which must be the same with one worker and with three.
@@ -61,10 +61,10 @@ fn life_counts_the_cells_of_the_last_generation() {
 }
 
 #[test]
-fn the_shell_sets_lists_by_prefix_and_deletes() {
+fn kv_sets_lists_by_prefix_and_deletes() {
     let input = "set a 1\nset ab 2 3\nset b 4\nlist a\ndel b\nget b\n";
-    let said = output(env!("CARGO_BIN_EXE_kv"), &[], input);
-    let lines: Vec<&str> = said.lines().skip(1).collect();
+    let stdout = output(env!("CARGO_BIN_EXE_kv"), &[], input);
+    let lines: Vec<&str> = stdout.lines().skip(1).collect();
     assert_eq!(
         lines,
         ["ok", "ok", "ok", "a = 1", "ab = 2 3", "ok", "(none)"]
@@ -72,25 +72,25 @@ fn the_shell_sets_lists_by_prefix_and_deletes() {
 }
 
 #[test]
-fn a_chat_shows_what_was_said_in_order() {
+fn chat_prints_messages_in_order() {
     let arguments = ["--name", "Ada"];
-    let said = output(env!("CARGO_BIN_EXE_chat"), &arguments, "hello\nbye\n");
+    let stdout = output(env!("CARGO_BIN_EXE_chat"), &arguments, "hello\nbye\n");
     let lines = "Ada: has joined\nAda: hello\nAda: bye\nAda: has left\n";
-    assert_eq!(said, lines);
+    assert_eq!(stdout, lines);
 }
 
 #[test]
-fn kmeans_finds_what_one_thread_finds() {
+fn kmeans_matches_single_threaded_result() {
     let arguments = ["--count", "50000"];
-    let said = output_of_team(env!("CARGO_BIN_EXE_kmeans"), &arguments);
-    assert!(said.contains("the same, bit by bit"), "{said}");
+    let stdout = output_of_team(env!("CARGO_BIN_EXE_kmeans"), &arguments);
+    assert!(stdout.contains("the same, bit by bit"), "{stdout}");
 }
 
 #[test]
-fn the_longest_sequence_is_found() {
+fn collatz_finds_the_longest_sequence() {
     let arguments = ["--below", "2000000"];
-    let said = output_of_team(env!("CARGO_BIN_EXE_collatz"), &arguments);
-    assert_eq!(said, "1723519 takes 556 steps, the most below 2000000\n");
+    let stdout = output_of_team(env!("CARGO_BIN_EXE_collatz"), &arguments);
+    assert_eq!(stdout, "1723519 takes 556 steps, the most below 2000000\n");
 }
 
 #[test]
@@ -102,8 +102,8 @@ fn kmeans_reads_points_from_a_file_and_names_a_bad_line() {
         .collect();
     std::fs::write(&path, &points).unwrap();
     let arguments = ["--points", path.to_str().unwrap()];
-    let said = output(env!("CARGO_BIN_EXE_kmeans"), &arguments, "");
-    let found: Vec<Vec<f64>> = said
+    let stdout = output(env!("CARGO_BIN_EXE_kmeans"), &arguments, "");
+    let found: Vec<Vec<f64>> = stdout
         .lines()
         .filter_map(|line| line.strip_prefix("centroid "))
         .map(|line| line.split_whitespace().map(|x| x.parse().unwrap()))
@@ -115,7 +115,7 @@ fn kmeans_reads_points_from_a_file_and_names_a_bad_line() {
     assert_eq!(found, expected);
 
     std::fs::write(&path, points + "7;8\n").unwrap();
-    let (code, _, told) = run(env!("CARGO_BIN_EXE_kmeans"), &arguments, "");
+    let (code, _, stderr) = run(env!("CARGO_BIN_EXE_kmeans"), &arguments, "");
     assert_eq!(code, Some(1));
-    assert!(told.contains("points.csv:51: two numbers"), "{told}");
+    assert!(stderr.contains("points.csv:51: two numbers"), "{stderr}");
 }

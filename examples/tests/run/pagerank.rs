@@ -23,7 +23,7 @@ fn ranks(json: &str) -> BTreeMap<u64, f64> {
 }
 
 /// As many rounds as always suffice, without parts, heap or processes.
-fn plain(graph: &str, undirected: bool) -> BTreeMap<u64, f64> {
+fn reference_ranks(graph: &str, undirected: bool) -> BTreeMap<u64, f64> {
     let mut out: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
     for line in graph.lines().filter(|line| !line.starts_with('#')) {
         let fields: Vec<u64> = line
@@ -61,45 +61,45 @@ fn assert_near(found: &BTreeMap<u64, f64>, expected: &BTreeMap<u64, f64>) {
 }
 
 #[test]
-fn the_ranks_are_those_of_a_plain_program_and_the_officer_leads() {
-    let (code, said, told) = pagerank(&["--undirected", KARATE, "--json", "--top", "34"]);
-    assert_eq!(code, Some(0), "{told}");
-    let found = ranks(&said);
+fn karate_club_ranks_match_the_reference() {
+    let (code, stdout, stderr) = pagerank(&["--undirected", KARATE, "--json", "--top", "34"]);
+    assert_eq!(code, Some(0), "{stderr}");
+    let found = ranks(&stdout);
     let graph = std::fs::read_to_string(KARATE).unwrap();
-    assert_near(&found, &plain(&graph, true));
+    assert_near(&found, &reference_ranks(&graph, true));
     assert!((found.values().sum::<f64>() - 1.0).abs() < 1e-9);
     let leader = found.iter().max_by(|a, b| a.1.total_cmp(b.1)).unwrap();
     assert_eq!(*leader.0, 34);
 }
 
 #[test]
-fn nodes_without_links_give_their_rank_to_all() {
+fn dangling_nodes_distribute_their_rank() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("graph.txt");
     let graph = "# from to\n7\t100\n7 8\n8 100\n8 7\n2 7\n";
     std::fs::write(&path, graph).unwrap();
     let path = path.to_str().unwrap();
-    let (code, said, told) = pagerank(&[path, "--json", "--tolerance", "1e-12"]);
-    assert_eq!(code, Some(0), "{told}");
-    assert_near(&ranks(&said), &plain(graph, false));
+    let (code, stdout, stderr) = pagerank(&[path, "--json", "--tolerance", "1e-12"]);
+    assert_eq!(code, Some(0), "{stderr}");
+    assert_near(&ranks(&stdout), &reference_ranks(graph, false));
 }
 
 #[test]
-fn a_bad_line_is_named_before_anything_is_started() {
+fn malformed_input_is_reported_with_its_line_number() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("graph.txt");
     for line in ["1 x", "1", "1 2 3", "-1 2"] {
         std::fs::write(&path, format!("# a comment\n1 2\n{line}\n")).unwrap();
-        let (code, _, told) = pagerank(&[path.to_str().unwrap()]);
+        let (code, _, stderr) = pagerank(&[path.to_str().unwrap()]);
         assert_eq!(code, Some(1));
-        assert!(told.contains("graph.txt:3: two numbers"), "{told}");
+        assert!(stderr.contains("graph.txt:3: two numbers"), "{stderr}");
     }
     let (code, ..) = pagerank(&[KARATE, "--damping", "1.5"]);
     assert_eq!(code, Some(2));
 }
 
 #[test]
-fn the_number_of_workers_does_not_change_a_bit() {
+fn result_is_independent_of_worker_count() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("graph.txt");
     let mut graph = String::new();

@@ -4,9 +4,9 @@
 //! batch, reports the room of the log, and names no connection that was closed. Whatever happens,
 //! the log must be a history that could have been, and nothing may be told that is not in it.
 
-mod lines;
 mod model;
 mod requests;
+mod team_checkpoints;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,11 +14,12 @@ use std::sync::Arc;
 use plurix_protocol::leader::{Command, Event, Leader, Settings};
 use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_wire::message::{
-    Commit, Join, Life, Member, PageLines, PageRun, Request, Resume, ToLeader, ToStation,
+    Commit, IncarnationTag, Join, Member, PageCacheLines, PageRange, Request, Resume, ToLeader,
+    ToStation,
 };
-use plurix_wire::record::{Body, Record};
+use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{
-    CommitNumber, CommitSequence, Durability, Generation, Incarnation, LineMask, PAGE_BYTES,
+    CacheLineMask, CommitNumber, CommitSequence, Durability, Generation, Incarnation, PAGE_BYTES,
     PageNumber, StationId, Term, WriteSet,
 };
 
@@ -27,7 +28,7 @@ use model::{History, Link};
 
 const PAGES: u32 = 12;
 /// Pages behind these, which recovery lines write and no station has.
-const WEAK: u32 = 4;
+const WEAK_PAGES: u32 = 4;
 const TERM: Term = Term(3);
 const STEPS_MAX: usize = 150;
 const CONNECTIONS_MAX: usize = 5;
@@ -44,11 +45,11 @@ pub(crate) fn check(bytes: &[u8]) {
     let mut input = Input::new(bytes);
     let mut world = World::new(&mut input);
     for _ in 0..STEPS_MAX {
-        if input.is_over() || world.stopped {
+        if input.is_empty() || world.stopped {
             break;
         }
         world.step(&mut input);
-        world.bounds();
+        world.check_bounds();
     }
     world.settle();
 }
@@ -63,14 +64,14 @@ struct World {
     history: History,
     generation: Generation,
     /// What the log can surely take.
-    room: u64,
-    living: BTreeMap<Incarnation, Member>,
+    log_capacity: u64,
+    members: BTreeMap<Incarnation, Member>,
     /// Who has ended, and at which commit: at an older snapshot they still live.
-    ended: Vec<(u64, Member)>,
+    departed: Vec<(u64, Member)>,
     /// Every life there ever was.
-    lives: Vec<Incarnation>,
+    incarnations: Vec<Incarnation>,
     /// How the leader has named a team last.
-    formation: u64,
+    epoch: u64,
     /// What the sync under way covers.
     syncing: Option<CommitNumber>,
     /// What the leader was told to be on disk.
@@ -85,12 +86,15 @@ impl World {
         let settings = Settings {
             stations_max: 3,
             recent_pages: 1 + input.below(4),
-            history_bytes_max: [1 << 16, 0, 2048][input.below(3)],
+            version_store_bytes_max: [1 << 16, 0, 2048][input.below(3)],
             backlog_bytes_max: [1 << 16, 0, 600][input.below(3)],
-            answer_bytes_max: [1 << 14, 1024][input.below(2)],
+            reply_bytes_max: [1 << 14, 1024][input.below(2)],
             batch_bytes: [1 << 16, 1, 600][input.below(3)],
             outcomes_max: 1 + input.below(3),
-            ..Settings::new(u64::from(PAGES + WEAK) * PAGE_BYTES as u64, durability)
+            ..Settings::new(
+                u64::from(PAGES + WEAK_PAGES) * PAGE_BYTES as u64,
+                durability,
+            )
         };
         let mut leader = Leader::new(settings.clone());
         leader.start(Time(0), TERM, None);
@@ -102,16 +106,16 @@ impl World {
             connections: 0,
             history: History::default(),
             generation: Generation(0),
-            room: 1 << 16,
-            living: BTreeMap::new(),
-            ended: Vec::new(),
-            lives: Vec::new(),
-            formation: 0,
+            log_capacity: 1 << 16,
+            members: BTreeMap::new(),
+            departed: Vec::new(),
+            incarnations: Vec::new(),
+            epoch: 0,
             syncing: None,
             durable: CommitNumber(0),
             stopped: false,
         };
-        world.carry_out();
+        world.execute_commands();
         world
     }
 
@@ -124,14 +128,17 @@ impl World {
                     self.links.insert(id, Link::default());
                 }
             }
-            1 => self.say(input, Self::join),
-            2 => self.say(input, Self::resume),
-            3..=8 => self.say(input, Self::request),
+            1 => self.send(input, Self::join),
+            2 => self.send(input, Self::resume),
+            3..=8 => self.send(input, Self::request),
             9 => {
                 if let Some(connection) = self.any_link(input) {
                     self.links.remove(&connection);
-                    let died = input.byte() % 2 == 1;
-                    self.tell(Event::Closed { connection, died });
+                    let process_exited = input.byte() % 2 == 1;
+                    self.handle(Event::Closed {
+                        connection,
+                        process_exited,
+                    });
                 }
             }
             10 => {
@@ -141,9 +148,9 @@ impl World {
                     2 => self.now + Span::from_millis(60),
                     _ => self.now + Span::from_millis(3_000),
                 };
-                self.tell(Event::Tick);
+                self.handle(Event::Tick);
             }
-            11 => self.log(input),
+            11 => self.advance_log(input),
             12 => {
                 if let Some(connection) = self.any_link(input) {
                     let link = self.links.get_mut(&connection).expect("an open connection");
@@ -153,8 +160,8 @@ impl World {
                     }
                 }
             }
-            13 => self.ask_status(input),
-            _ => self.say(input, Self::line),
+            13 => self.request_status(input),
+            _ => self.send(input, Self::team_checkpoint_request),
         }
         if !input.rarely(4) {
             self.flush();
@@ -167,24 +174,24 @@ impl World {
     }
 
     /// Progress of the log: room, or commits that have reached the disk.
-    fn log(&mut self, input: &mut Input<'_>) {
+    fn advance_log(&mut self, input: &mut Input<'_>) {
         match input.below(3) {
-            0 => self.room = u64::from(input.byte()) << 6,
+            0 => self.log_capacity = u64::from(input.byte()) << 6,
             _ if self.settings.durability == Durability::Durable => {
                 let unlogged = self.history.newest() - self.history.logged;
                 self.history.logged += input.below(unlogged as usize + 1) as u64;
-                self.tell(Event::Logged(CommitNumber(self.history.logged)));
+                self.handle(Event::Logged(CommitNumber(self.history.logged)));
             }
             _ => {
                 if let Some(through) = self.syncing.take() {
                     self.durable = through;
-                    self.tell(Event::Durable(through));
+                    self.handle(Event::Durable(through));
                 }
             }
         }
     }
 
-    fn ask_status(&mut self, input: &mut Input<'_>) {
+    fn request_status(&mut self, input: &mut Input<'_>) {
         let connection = ConnectionId(u64::MAX);
         let shuts_down = input.byte() == u8::MAX;
         let message = if shuts_down {
@@ -192,18 +199,22 @@ impl World {
         } else {
             ToLeader::Status
         };
-        self.tell(Event::Message(connection, message));
+        self.handle(Event::Message(connection, message));
     }
 
     /// Says something on some connection, perhaps again and again.
-    fn say(&mut self, input: &mut Input<'_>, what: fn(&Self, &mut Input<'_>, &Link) -> ToLeader) {
+    fn send(
+        &mut self,
+        input: &mut Input<'_>,
+        generate: fn(&Self, &mut Input<'_>, &Link) -> ToLeader,
+    ) {
         let Some(connection) = self.any_link(input) else {
             return;
         };
-        let message = what(self, input, &self.links[&connection]);
+        let message = generate(self, input, &self.links[&connection]);
         if let Some((id, commit)) = message.commit() {
             let sequence = commit.sequence;
-            self.history.asked.note(id, commit);
+            self.history.requests.record(id, commit);
             let link = self.links.get_mut(&connection).expect("an open connection");
             // After a number from nowhere an honest one comes next.
             if Some(sequence.0) == link.sequence.checked_add(1) {
@@ -214,67 +225,67 @@ impl World {
         for _ in 0..times {
             if self.links.contains_key(&connection) {
                 let message = message.clone();
-                self.tell(Event::Message(connection, message));
+                self.handle(Event::Message(connection, message));
             }
         }
     }
 
     fn join(&self, input: &mut Input<'_>, _: &Link) -> ToLeader {
-        let wishes = input.byte() % 2 == 1;
+        let requests_id = input.byte() % 2 == 1;
         ToLeader::Join(Join {
-            station: wishes.then(|| StationId(input.near(1) as u32)),
+            station: requests_id.then(|| StationId(input.near(1) as u32)),
             observer: input.rarely(4),
             process: input.below(3) as u64,
             generation: Generation(input.near(u64::from(self.generation.0)) as u32),
-            seen: CommitNumber(input.near(self.history.logged)),
+            last_seen: CommitNumber(input.near(self.history.logged)),
         })
     }
 
-    fn life(&self, input: &mut Input<'_>, link: &Link) -> Incarnation {
+    fn pick_incarnation(&self, input: &mut Input<'_>, link: &Link) -> Incarnation {
         let own = link.member.filter(|_| !input.rarely(8));
-        own.or_else(|| input.pick(&self.lives))
+        own.or_else(|| input.pick(&self.incarnations))
             .unwrap_or(Incarnation(input.word()))
     }
 
     fn resume(&self, input: &mut Input<'_>, _: &Link) -> ToLeader {
-        let life = input.pick(&self.lives);
+        let incarnation = input.pick(&self.incarnations);
         ToLeader::Resume(Resume {
-            incarnation: life.unwrap_or(Incarnation(input.word())),
+            incarnation: incarnation.unwrap_or(Incarnation(input.word())),
             process: input.below(3) as u64,
             generation: Generation(input.near(u64::from(self.generation.0)) as u32),
             through: CommitNumber(input.near(self.history.logged)),
-            pages: self.runs(input),
+            pages: self.ranges(input),
         })
     }
 
-    fn runs(&self, input: &mut Input<'_>) -> Vec<PageRun> {
+    fn ranges(&self, input: &mut Input<'_>) -> Vec<PageRange> {
         let mut first = 0;
-        let runs = (0..input.below(4)).map(|_| {
+        let ranges = (0..input.below(4)).map(|_| {
             first += input.below(4) as u32;
             let count = input.below(4) as u32;
-            let run = PageRun::new(
+            let range = PageRange::new(
                 PageNumber(input.near(u64::from(first)) as u32),
                 input.near(u64::from(count)) as u32,
             );
             first += count;
-            strong(run)
+            without_weak_pages(range)
         });
-        runs.collect()
+        ranges.collect()
     }
 
     fn request(&self, input: &mut Input<'_>, link: &Link) -> ToLeader {
         let request = match input.below(10) {
             0..=3 => Request::Commit(self.commit(input, link)),
             4..=6 => Request::Fetch {
-                run: strong(PageRun::new(
+                range: without_weak_pages(PageRange::new(
                     PageNumber(input.below(PAGES as usize) as u32),
                     input.near(1) as u32,
                 )),
                 snapshot: CommitNumber(input.near(self.history.logged)),
-                may_be_elsewhere: input.rarely(4),
+                allow_follower_read: input.rarely(4),
             },
-            7 => Request::Drop {
-                pages: self.runs(input),
+            7 => Request::Evict {
+                pages: self.ranges(input),
             },
             8 if input.rarely(4) => Request::Durable {
                 through: CommitNumber(input.near(self.history.logged)),
@@ -286,12 +297,12 @@ impl World {
             8 if input.rarely(4) => Request::ReturnToken,
             8 => Request::Latest,
             _ if input.rarely(8) => Request::Leave,
-            _ if input.rarely(8) => Request::Numbers(Box::default()),
+            _ if input.rarely(8) => Request::Stats(Box::default()),
             _ => Request::Heartbeat,
         };
         ToLeader::Request(
-            Life::new(
-                self.life(input, link),
+            IncarnationTag::new(
+                self.pick_incarnation(input, link),
                 Generation(input.near(u64::from(self.generation.0)) as u32),
             ),
             request,
@@ -303,12 +314,12 @@ impl World {
         let reads = (0..input.below(4)).map(|_| {
             page += input.below(4) as u32;
             let line = input.below(4);
-            PageLines::new(PageNumber(page), LineMask(input.near(1 << line)))
+            PageCacheLines::new(PageNumber(page), CacheLineMask(input.near(1 << line)))
         });
         let reads = reads.collect();
         let sequence = input.near(link.sequence.saturating_add(1));
         let pages = if input.rarely(16) {
-            PAGES + WEAK + 1
+            PAGES + WEAK_PAGES + 1
         } else {
             PAGES
         };
@@ -327,30 +338,33 @@ impl World {
             acknowledged: CommitSequence(input.near(sequence.saturating_sub(unsettled))),
             snapshot: CommitNumber(input.near(self.history.logged)),
             follows: follows.map(CommitSequence),
-            kept: Vec::new(),
+            dirty: Vec::new(),
             reads,
             writes,
         }
     }
 
-    fn tell(&mut self, event: Event) {
-        self.leader.handle(self.now, Event::Room(self.room));
+    fn handle(&mut self, event: Event) {
+        self.leader
+            .handle(self.now, Event::LogSpace(self.log_capacity));
         self.leader.handle(self.now, event);
-        self.carry_out();
+        self.execute_commands();
     }
 
-    fn carry_out(&mut self) {
+    fn execute_commands(&mut self) {
         while let Some(command) = self.leader.poll() {
             match command {
                 Command::Append(record) => self.append(record),
-                Command::Send(connection, message) => self.hear(connection, &message),
+                Command::Send(connection, message) => self.check_message(connection, &message),
                 Command::Sync => {
                     assert_eq!(self.settings.durability, Durability::Memory);
                     let newest = CommitNumber(self.history.newest());
                     let before = self.syncing.replace(newest);
                     assert_eq!(before, None, "one sync is under way at a time");
                 }
-                Command::GoBack | Command::Undone { .. } => panic!("no bytes were with a station"),
+                Command::RollBack | Command::CommitsLost { .. } => {
+                    panic!("no bytes were with a station")
+                }
                 Command::Load { page } => unreachable!("no checkpoint holds {page}"),
                 Command::BeginCheckpoint { .. }
                 | Command::SendStatus { .. }
@@ -359,22 +373,23 @@ impl World {
                 Command::Shutdown { .. } => self.stopped = true,
             }
         }
-        assert_eq!(self.leader.number().0, self.history.newest());
+        assert_eq!(self.leader.last_commit().0, self.history.newest());
         assert_eq!(self.leader.generation(), self.generation);
     }
 
     fn append(&mut self, record: Record) {
         let stamp = record.stamp;
         assert_eq!(stamp.term, TERM);
-        if let Body::Commit { .. } | Body::LinePages { .. } | Body::RecoveryLine { .. } =
-            record.body
+        if let Body::Commit { .. }
+        | Body::TeamCheckpointChunk { .. }
+        | Body::TeamCheckpoint { .. } = record.body
         {
             let bytes = record.encoded_bytes() as u64;
             assert!(
-                bytes <= self.room,
+                bytes <= self.log_capacity,
                 "only what the log has room for is written"
             );
-            self.room -= bytes;
+            self.log_capacity -= bytes;
         }
         match record.body {
             Body::Commit { id, writes, .. } => {
@@ -390,41 +405,44 @@ impl World {
             }
             Body::Joined(member) => {
                 let stations: BTreeSet<StationId> =
-                    self.living.values().map(|member| member.station).collect();
+                    self.members.values().map(|member| member.station).collect();
                 assert!(
                     !stations.contains(&member.station),
                     "a number has one owner"
                 );
                 assert!(
-                    !self.lives.contains(&member.incarnation),
+                    !self.incarnations.contains(&member.incarnation),
                     "a life is lived once"
                 );
-                self.lives.push(member.incarnation);
-                self.living.insert(member.incarnation, member);
-                assert!(self.living.len() <= self.settings.stations_max as usize);
+                self.incarnations.push(member.incarnation);
+                self.members.insert(member.incarnation, member);
+                assert!(self.members.len() <= self.settings.stations_max as usize);
             }
             Body::Left(incarnation) => {
-                let left = self.living.remove(&incarnation);
+                let left = self.members.remove(&incarnation);
                 let left = left.expect("only the living leave");
-                self.ended.push((stamp.number.0, left));
+                self.departed.push((stamp.number.0, left));
             }
             Body::Generation => {
                 assert_eq!(stamp.generation, self.generation.next());
                 self.generation = stamp.generation;
             }
-            Body::RecoveryLine { .. } => {
-                self.history.line(stamp.number);
+            Body::TeamCheckpoint { .. } => {
+                self.history.team_checkpoint(stamp.number);
                 if self.settings.durability == Durability::Memory {
                     self.history.logged = stamp.number.0;
                 }
             }
-            Body::Kept { .. } => panic!("a commit without its bytes"),
-            Body::LinePages { .. } | Body::Term | Body::Clean | Body::Servers(_) => {}
+            Body::RetainedCommit { .. } => panic!("a commit without its bytes"),
+            Body::TeamCheckpointChunk { .. }
+            | Body::Term
+            | Body::CleanShutdown
+            | Body::Servers(_) => {}
         }
         assert!(stamp.number.0 == self.history.newest());
     }
 
-    fn hear(&mut self, connection: ConnectionId, message: &ToStation) {
+    fn check_message(&mut self, connection: ConnectionId, message: &ToStation) {
         let durable = self.durable();
         let Some(link) = self.links.get_mut(&connection) else {
             return;
@@ -436,13 +454,16 @@ impl World {
                     "nothing above the log"
                 );
                 let logged = self.history.logged;
-                let ended = self.ended.iter().filter(|(number, _)| *number > logged);
-                let living = self.living.values().chain(ended.map(|(_, member)| member));
-                let members: Vec<Member> = living.copied().collect();
+                let departed = self.departed.iter().filter(|(number, _)| *number > logged);
+                let visible = self
+                    .members
+                    .values()
+                    .chain(departed.map(|(_, member)| member));
+                let members: Vec<Member> = visible.copied().collect();
                 assert_eq!(welcome.members, members);
-                let other = link.member.filter(|life| *life != welcome.incarnation);
+                let other = link.member.filter(|id| *id != welcome.incarnation);
                 assert!(
-                    other.is_none_or(|other| !self.living.contains_key(&other)),
+                    other.is_none_or(|other| !self.members.contains_key(&other)),
                     "a connection has one member"
                 );
                 link.welcome(welcome);
@@ -452,13 +473,13 @@ impl World {
                 assert!(batch.durable <= durable, "durable before it is on disk");
                 self.history.check(link, batch);
             }
-            ToStation::Refused(_)
+            ToStation::Rejected(_)
             | ToStation::Status(_)
             | ToStation::Stopping
             | ToStation::Checkpointed(_)
-            | ToStation::Copies(_)
-            | ToStation::Insight(_) => {}
-            ToStation::RecoveryLine(answer) => self.hear_of_line(answer),
+            | ToStation::FollowerPages(_)
+            | ToStation::QueryResponse(_) => {}
+            ToStation::TeamCheckpoint(response) => self.check_team_checkpoint_response(response),
         }
     }
 
@@ -480,7 +501,7 @@ impl World {
                 continue;
             }
             if let Some(batch) = self.leader.batch(self.now, connection) {
-                self.hear(connection, &batch);
+                self.check_message(connection, &batch);
             }
         }
         panic!("the leader has ever more to send at one moment");
@@ -488,21 +509,21 @@ impl World {
 
     /// What the leader keeps for a station stays within its settings, but for one item that takes a
     /// queue beyond its bound, and for who came and went.
-    fn bounds(&self) {
+    fn check_bounds(&self) {
         let settings = &self.settings;
-        let page = PAGE_BYTES + 3 * settings.history_bytes_max.max(2 * COMMIT_BYTES_MAX);
+        let page = PAGE_BYTES + 3 * settings.version_store_bytes_max.max(2 * COMMIT_BYTES_MAX);
         let stale = 2 * PAGES as usize * ITEM_BYTES;
-        let most = settings.backlog_bytes_max
-            + settings.answer_bytes_max
+        let limit = settings.backlog_bytes_max
+            + settings.reply_bytes_max
             + page
             + stale
-            + 2 * self.lives.len() * ITEM_BYTES;
+            + 2 * self.incarnations.len() * ITEM_BYTES;
         for station in self.leader.status(self.now).stations {
             assert!(station.pages <= u64::from(PAGES));
             let waiting = station.backlog_bytes;
             assert!(
-                waiting <= most as u64,
-                "{waiting} bytes wait, {most} are allowed"
+                waiting <= limit as u64,
+                "{waiting} bytes wait, {limit} are allowed"
             );
         }
     }
@@ -510,7 +531,7 @@ impl World {
     /// Everybody can take everything: the leader comes to rest, with the heap that its log says.
     fn settle(&mut self) {
         self.history.logged = self.history.newest();
-        self.tell(Event::Logged(CommitNumber(self.history.logged)));
+        self.handle(Event::Logged(CommitNumber(self.history.logged)));
         for (connection, link) in &mut self.links {
             link.is_slow = false;
             self.leader.writable(*connection);
@@ -518,7 +539,7 @@ impl World {
         self.flush();
         assert!(!self.leader.awaits_log());
         for page in (0..PAGES).map(PageNumber) {
-            let expected = self.history.image(page, self.history.newest());
+            let expected = self.history.page_at(page, self.history.newest());
             let found = self
                 .leader
                 .page(page)
@@ -529,12 +550,12 @@ impl World {
 }
 
 /// A run without weak pages: those that would have some begin beyond the heap, or end before them.
-fn strong(run: PageRun) -> PageRun {
-    let end = u64::from(run.first.0) + u64::from(run.count);
-    match run.first.0 {
-        _ if end <= u64::from(PAGES) || end > u64::from(PAGES + WEAK) => run,
-        first if first >= PAGES => PageRun::new(PageNumber(first + WEAK), run.count),
-        first => PageRun::new(run.first, PAGES - first),
+fn without_weak_pages(range: PageRange) -> PageRange {
+    let end = u64::from(range.first.0) + u64::from(range.count);
+    match range.first.0 {
+        _ if end <= u64::from(PAGES) || end > u64::from(PAGES + WEAK_PAGES) => range,
+        first if first >= PAGES => PageRange::new(PageNumber(first + WEAK_PAGES), range.count),
+        first => PageRange::new(range.first, PAGES - first),
     }
 }
 
@@ -547,7 +568,7 @@ pub(crate) fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         bytes
     };
     // A team of one, whose lines are whole as soon as its part is.
-    let lines = |settings: u8| {
+    let team_checkpoints = |settings: u8| {
         let mut bytes = begin(settings);
         (0..40u8).for_each(|n| bytes.extend([14, 0, 0, 0, n % 8, 0, 0, n % 5, 0, 0, 0, 0]));
         bytes
@@ -556,9 +577,9 @@ pub(crate) fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let pipeline = |settings: u8| {
         let mut bytes = begin(settings);
         for n in 0..24u8 {
-            let looks = if n % 3 == 2 { 3 } else { 0 };
-            bytes.extend([3, 0, 1, n % 4, n % 4, 0, 0, 0, 2, 2, 0, looks]);
-            if looks == 0 {
+            let read_only = if n % 3 == 2 { 3 } else { 0 };
+            bytes.extend([3, 0, 1, n % 4, n % 4, 0, 0, 0, 2, 2, 0, read_only]);
+            if read_only == 0 {
                 bytes.extend([n % 4, 0, n % 4 * 64, 0, 0, 1, n, 0]);
             }
             bytes.extend([0, 0, 0, 0, 0, 3 * (n % 2)]);
@@ -568,8 +589,8 @@ pub(crate) fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     vec![
         ("memory", busy(0)),
         ("durable", busy(1)),
-        ("lines", lines(0)),
-        ("lines-durable", lines(1)),
+        ("lines", team_checkpoints(0)),
+        ("lines-durable", team_checkpoints(1)),
         ("pipeline", pipeline(0)),
         ("pipeline-durable", pipeline(1)),
     ]

@@ -1,11 +1,11 @@
 //! What stations may be told: a model of the heap at every commit, and a judge of every batch.
 
-use plurix_wire::message::{Batch, Content, Delta, Item, Page, Welcome};
+use plurix_wire::message::{Batch, Delta, FetchedPage, PageContent, StreamItem, Welcome};
 use plurix_wire::{
     CommitId, CommitNumber, Incarnation, PAGE_BYTES, PageBytes, PageNumber, WriteSet,
 };
 
-use super::requests::Asked;
+use super::requests::RequestModel;
 
 /// A station's end of a connection.
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ impl Link {
 #[derive(Debug, Default)]
 pub(super) struct History {
     commits: Vec<WriteSet>,
-    pub(super) asked: Asked,
+    pub(super) requests: RequestModel,
     /// What may be revealed.
     pub(super) logged: u64,
 }
@@ -43,23 +43,23 @@ impl History {
     /// Takes the next commit, if it may be the next.
     pub(super) fn commit(&mut self, number: CommitNumber, id: CommitId, writes: &WriteSet) {
         assert_eq!(number.0, self.newest() + 1, "numbers are dense");
-        self.asked.commit(id, writes, &self.commits);
+        self.requests.commit(id, writes, &self.commits);
         self.commits.push(writes.clone());
     }
 
     /// Takes a recovery line, which writes pages that no station has.
-    pub(super) fn line(&mut self, number: CommitNumber) {
+    pub(super) fn team_checkpoint(&mut self, number: CommitNumber) {
         assert_eq!(number.0, self.newest() + 1, "numbers are dense");
         self.commits.push(WriteSet::default());
     }
 
     /// The bytes of `page` after commit `number`.
-    pub(super) fn image(&self, page: PageNumber, number: u64) -> Box<PageBytes> {
-        let mut image = Box::new([0; PAGE_BYTES]);
+    pub(super) fn page_at(&self, page: PageNumber, number: u64) -> Box<PageBytes> {
+        let mut contents = Box::new([0; PAGE_BYTES]);
         for writes in &self.commits[..number as usize] {
-            lay(&mut image, page, writes);
+            apply_writes(&mut contents, page, writes);
         }
-        image
+        contents
     }
 
     /// Judges the next batch on a connection.
@@ -76,39 +76,42 @@ impl History {
         let mut newest = CommitNumber(0);
         for item in &batch.items {
             match item {
-                Item::Committed { sequence, number } => {
+                StreamItem::Committed { sequence, number } => {
                     let (incarnation, sequence) = (member, *sequence);
                     let id = CommitId::new(incarnation, sequence);
-                    self.asked.told_committed(id, *number);
+                    self.requests.on_committed(id, *number);
                     assert!(*number <= batch.through);
                 }
-                Item::Refused { sequence, .. } => {
+                StreamItem::Rejected { sequence, .. } => {
                     let (incarnation, sequence) = (member, *sequence);
                     let id = CommitId::new(incarnation, sequence);
-                    self.asked.told_refused(id);
+                    self.requests.on_rejected(id);
                 }
-                Item::Delta(delta) => {
+                StreamItem::Delta(delta) => {
                     assert!(newest < delta.number && delta.number <= batch.through);
                     newest = delta.number;
                     self.check_delta(delta);
                 }
-                Item::Page(page) => {
+                StreamItem::Page(page) => {
                     assert!(page.held_from <= batch.through);
                     self.check_page(page);
                 }
-                Item::Lines(lines) => {
+                StreamItem::CacheLines(lines) => {
                     assert!(lines.number <= batch.through);
                     for section in lines.writes.sections() {
-                        let image = self.image(section.page(), lines.number.0);
-                        let mut told = image.clone();
-                        lay(&mut told, section.page(), &lines.writes);
-                        assert_eq!(told, image, "lines are those of their commit");
+                        let contents = self.page_at(section.page(), lines.number.0);
+                        let mut received = contents.clone();
+                        apply_writes(&mut received, section.page(), &lines.writes);
+                        assert_eq!(received, contents, "lines are those of their commit");
                     }
                 }
-                Item::Invalidated(_) | Item::Recall(_) | Item::Taken => {
+                StreamItem::Invalidated(_) | StreamItem::Recall(_) | StreamItem::WriteBackAck => {
                     panic!("all bytes are here")
                 }
-                Item::Latest | Item::Token | Item::Joined(_) | Item::Left(_) => {}
+                StreamItem::Latest
+                | StreamItem::Token
+                | StreamItem::Joined(_)
+                | StreamItem::Left(_) => {}
             }
         }
     }
@@ -116,37 +119,37 @@ impl History {
     fn check_delta(&self, delta: &Delta) {
         let commit = &self.commits[delta.number.0 as usize - 1];
         assert!(!delta.writes.is_empty());
-        let told: Vec<PageNumber> = delta.writes.sections().map(|s| s.page()).collect();
-        let part = commit.restrict(|page| told.contains(&page));
-        assert_eq!(delta.writes, part, "a delta is part of its commit");
+        let received: Vec<PageNumber> = delta.writes.sections().map(|s| s.page()).collect();
+        let expected = commit.filter_pages(|page| received.contains(&page));
+        assert_eq!(delta.writes, expected, "a delta is part of its commit");
     }
 
     /// A page is that of its base, and its changes lead to the commit from which it is held.
-    fn check_page(&self, page: &Page) {
+    fn check_page(&self, page: &FetchedPage) {
         let (base, end) = (page.base.0, page.held_from.0);
         assert!(base <= end);
-        if let Content::Elsewhere(unchanged_since) = page.content {
-            let image = self.image(page.page, base);
+        if let PageContent::OnFollower(unchanged_since) = page.content {
+            let contents = self.page_at(page.page, base);
             let mut between = unchanged_since.0..=base;
-            assert!(page.since.is_empty() && unchanged_since.0 <= base);
-            return assert!(between.all(|number| image == self.image(page.page, number)));
+            assert!(page.deltas.is_empty() && unchanged_since.0 <= base);
+            return assert!(between.all(|number| contents == self.page_at(page.page, number)));
         }
-        let mut told = Box::new(page.content.to_page());
-        assert_eq!(told, self.image(page.page, base));
-        let mut since = page.since.iter().peekable();
+        let mut received = Box::new(page.content.to_page());
+        assert_eq!(received, self.page_at(page.page, base));
+        let mut since = page.deltas.iter().peekable();
         for number in base + 1..=end {
             if let Some(delta) = since.next_if(|delta| delta.number.0 == number) {
                 self.check_delta(delta);
-                lay(&mut told, page.page, &delta.writes);
+                apply_writes(&mut received, page.page, &delta.writes);
             }
-            assert_eq!(told, self.image(page.page, number));
+            assert_eq!(received, self.page_at(page.page, number));
         }
         assert!(since.next().is_none(), "changes ascend within their bounds");
     }
 }
 
 /// Lays what `writes` says of `page` over its bytes.
-fn lay(image: &mut PageBytes, page: PageNumber, writes: &WriteSet) {
+fn apply_writes(contents: &mut PageBytes, page: PageNumber, writes: &WriteSet) {
     let sections = writes.sections().filter(|section| section.page() == page);
-    sections.for_each(|section| section.apply(image));
+    sections.for_each(|section| section.apply(contents));
 }

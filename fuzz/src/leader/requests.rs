@@ -8,23 +8,23 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plurix_wire::message::Commit;
 use plurix_wire::{
-    CommitId, CommitNumber, CommitSequence, Incarnation, LineMask, PageNumber, WriteSet,
+    CacheLineMask, CommitId, CommitNumber, CommitSequence, Incarnation, PageNumber, WriteSet,
 };
 
 /// All requests, and what became of them.
 #[derive(Debug, Default)]
-pub(super) struct Asked {
+pub(super) struct RequestModel {
     requests: BTreeMap<CommitId, Vec<Commit>>,
     numbers: BTreeMap<CommitId, CommitNumber>,
-    refused: BTreeSet<CommitId>,
+    rejected: BTreeSet<CommitId>,
     /// Requests that changed nothing and were not refused.
-    looked: BTreeSet<CommitId>,
+    read_only: BTreeSet<CommitId>,
     /// Commits that the next request of a pipeline may have seen, though they are behind its snapshot.
     seen: BTreeMap<Incarnation, BTreeSet<u64>>,
 }
 
-impl Asked {
-    pub(super) fn note(&mut self, id: CommitId, commit: &Commit) {
+impl RequestModel {
+    pub(super) fn record(&mut self, id: CommitId, commit: &Commit) {
         let requests = self.requests.entry(id).or_default();
         if !requests.contains(commit) {
             requests.push(commit.clone());
@@ -38,22 +38,22 @@ impl Asked {
             "what changes nothing must take no number"
         );
         let requests = self.requests.get(&id).map_or(&[][..], Vec::as_slice);
-        let lawful: Vec<_> = requests
+        let valid: Vec<_> = requests
             .iter()
             .filter(|request| request.writes == *writes)
             .filter(|request| self.may_follow(id, request.follows))
-            .filter(|request| self.reads_hold(id, request, commits))
+            .filter(|request| self.are_reads_valid(id, request, commits))
             .collect();
         assert!(
-            !lawful.is_empty(),
+            !valid.is_empty(),
             "{id:?} follows what did not commit, or read what was written since: {requests:?}"
         );
-        let begins = lawful.iter().all(|request| is_head(request.follows));
-        let is_seen = lawful
-            .iter()
-            .any(|request| request.follows.is_some() && self.writes_hold(id, request, commits));
+        let starts_pipeline = valid.iter().all(|request| is_head(request.follows));
+        let is_seen = valid.iter().any(|request| {
+            request.follows.is_some() && self.are_writes_valid(id, request, commits)
+        });
         let seen = self.seen.entry(id.incarnation).or_default();
-        if begins {
+        if starts_pipeline {
             seen.clear();
         }
         let number = commits.len() as u64 + 1;
@@ -62,51 +62,56 @@ impl Asked {
         }
         let before = self.numbers.insert(id, CommitNumber(number));
         assert_eq!(before, None, "an id commits once");
-        assert!(!self.refused.contains(&id), "refused is refused");
+        assert!(!self.rejected.contains(&id), "refused is refused");
     }
 
     /// A station is told that its request has committed.
-    pub(super) fn told_committed(&mut self, id: CommitId, told: CommitNumber) {
+    pub(super) fn on_committed(&mut self, id: CommitId, reported: CommitNumber) {
         match self.numbers.get(&id) {
-            Some(number) => assert_eq!(*number, told),
+            Some(number) => assert_eq!(*number, reported),
             None => {
-                assert!(self.only_looks(id), "it has taken no number");
-                assert!(!self.refused.contains(&id), "refused is refused");
-                self.looked.insert(id);
+                assert!(self.is_read_only(id), "it has taken no number");
+                assert!(!self.rejected.contains(&id), "refused is refused");
+                self.read_only.insert(id);
             }
         }
     }
 
-    pub(super) fn told_refused(&mut self, id: CommitId) {
-        let committed = self.numbers.contains_key(&id) || self.looked.contains(&id);
+    pub(super) fn on_rejected(&mut self, id: CommitId) {
+        let committed = self.numbers.contains_key(&id) || self.read_only.contains(&id);
         assert!(!committed, "what is refused is not committed");
-        self.refused.insert(id);
+        self.rejected.insert(id);
     }
 
     /// Whether what a request follows may have committed.
     fn may_follow(&self, id: CommitId, follows: Option<CommitSequence>) -> bool {
         let before = follows.map(|sequence| CommitId { sequence, ..id });
         before.is_none_or(|before| {
-            let looked = self.only_looks(before) && !self.refused.contains(&before);
-            is_head(follows) || self.numbers.contains_key(&before) || looked
+            let read_only = self.is_read_only(before) && !self.rejected.contains(&before);
+            is_head(follows) || self.numbers.contains_key(&before) || read_only
         })
     }
 
     /// Whether there is a request of this id that changes nothing.
-    fn only_looks(&self, id: CommitId) -> bool {
+    fn is_read_only(&self, id: CommitId) -> bool {
         let requests = self.requests.get(&id);
         requests.is_some_and(|requests| requests.iter().any(|request| request.writes.is_empty()))
     }
 
-    fn reads_hold(&self, id: CommitId, request: &Commit, commits: &[WriteSet]) -> bool {
+    fn are_reads_valid(&self, id: CommitId, request: &Commit, commits: &[WriteSet]) -> bool {
         let mut reads = request.reads.iter();
-        !reads.any(|read| self.is_overwritten(id, request, (read.page, read.lines), commits))
+        !reads.any(|read| self.is_overwritten(id, request, (read.page, read.cache_lines), commits))
     }
 
-    fn writes_hold(&self, id: CommitId, request: &Commit, commits: &[WriteSet]) -> bool {
+    fn are_writes_valid(&self, id: CommitId, request: &Commit, commits: &[WriteSet]) -> bool {
         let mut sections = request.writes.sections();
         !sections.any(|section| {
-            self.is_overwritten(id, request, (section.page(), section.lines()), commits)
+            self.is_overwritten(
+                id,
+                request,
+                (section.page(), section.cache_lines()),
+                commits,
+            )
         })
     }
 
@@ -115,7 +120,7 @@ impl Asked {
         &self,
         id: CommitId,
         request: &Commit,
-        (page, lines): (PageNumber, LineMask),
+        (page, lines): (PageNumber, CacheLineMask),
         commits: &[WriteSet],
     ) -> bool {
         let seen = self.seen.get(&id.incarnation);
@@ -125,7 +130,7 @@ impl Asked {
         });
         later.any(|(_, writes)| {
             let mut sections = writes.sections();
-            sections.any(|section| section.page() == page && section.lines().0 & lines.0 != 0)
+            sections.any(|section| section.page() == page && section.cache_lines().0 & lines.0 != 0)
         })
     }
 }

@@ -10,7 +10,7 @@ use plurix_wire::message::ToLeader;
 use plurix_wire::{CommitId, CommitNumber, Generation, PAGE_BYTES, PageNumber, WriteSet};
 
 use super::PAGES;
-use super::log::Log;
+use super::wal::Log;
 use crate::input::Input;
 
 const CELL_BYTES: usize = 8;
@@ -31,7 +31,7 @@ impl BorrowMut<Station> for Member {
 
 /// Where the program stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum At {
+pub(super) enum Progress {
     Idle,
     Running,
     Missing(PageNumber),
@@ -40,7 +40,7 @@ pub(super) enum At {
 
 pub(super) struct Member {
     pub(super) station: Station,
-    pub(super) at: At,
+    pub(super) progress: Progress,
     memory: HeapMemory,
     /// Where the transaction sees the heap.
     snapshot: (Generation, CommitNumber),
@@ -49,11 +49,11 @@ pub(super) struct Member {
     generation: Generation,
     /// What it wants to commit, and under which id it has asked.
     writes: WriteSet,
-    asked: Option<CommitId>,
+    commit_id: Option<CommitId>,
     /// The generation of the session in which the answer counts.
-    asked_in: Generation,
+    commit_generation: Generation,
     /// Cells that it wrote itself, where the log is no judge.
-    own: Vec<u64>,
+    written: Vec<u64>,
 }
 
 impl Member {
@@ -66,15 +66,15 @@ impl Member {
         let memory = HeapMemory::emulated(u64::from(PAGES) * PAGE_BYTES as u64);
         Self {
             station: Station::new(settings),
-            at: At::Idle,
+            progress: Progress::Idle,
             memory: memory.expect("a small heap can be allocated"),
             snapshot: Default::default(),
             accesses: 0,
             generation: Generation(0),
             writes: WriteSet::default(),
-            asked: None,
-            asked_in: Generation(0),
-            own: Vec::new(),
+            commit_id: None,
+            commit_generation: Generation(0),
+            written: Vec::new(),
         }
     }
 
@@ -85,28 +85,28 @@ impl Member {
 
     /// The program goes on; without `input` it only ends what it has begun, and keeps up.
     pub(super) fn act(&mut self, input: Option<&mut Input<'_>>, log: &mut Log) {
-        match (self.at, input) {
-            (At::Idle, Some(input)) => {
-                self.between(input);
+        match (self.progress, input) {
+            (Progress::Idle, Some(input)) => {
+                self.between_transactions(input);
                 self.begin();
             }
-            (At::Idle, None) => {
+            (Progress::Idle, None) => {
                 self.begin();
                 self.abort();
             }
-            (At::Running, Some(input)) => self.run(input, log),
-            (At::Running, None) => self.abort(),
-            (At::Missing(page), _) => match self.station.miss(page, &self.memory) {
+            (Progress::Running, Some(input)) => self.run(input, log),
+            (Progress::Running, None) => self.abort(),
+            (Progress::Missing(page), _) => match self.station.miss(page, &self.memory) {
                 Miss::Pending => {}
-                Miss::Installed => self.at = At::Running,
-                Miss::SnapshotTooOld | Miss::Lost => self.abort(),
+                Miss::Installed => self.progress = Progress::Running,
+                Miss::SnapshotTooOld | Miss::SessionLost => self.abort(),
             },
-            (At::Committing, _) if self.station.is_answered() => self.settle(log),
-            (At::Committing, _) => {}
+            (Progress::Committing, _) if self.station.has_commit_result() => self.settle(log),
+            (Progress::Committing, _) => {}
         }
     }
 
-    fn between(&mut self, input: &mut Input<'_>) {
+    fn between_transactions(&mut self, input: &mut Input<'_>) {
         match input.below(8) {
             0 => {
                 let chosen = input.byte();
@@ -118,7 +118,7 @@ impl Member {
                 let first = input.below(PAGES as usize) as u32;
                 self.station.prefetch(PageNumber(first), PAGES - first);
             }
-            2 => self.station.ask_latest(),
+            2 => self.station.request_latest(),
             _ => {}
         }
     }
@@ -126,23 +126,23 @@ impl Member {
     fn begin(&mut self) {
         let before = self.snapshot;
         if let Some(number) = self.station.begin(&mut self.memory) {
-            self.look_around();
+            self.update_generation();
             let generation = self.generation;
             self.snapshot = (generation, number);
             assert!(
                 before.0 != generation || before.1 <= number,
                 "a snapshot never goes back"
             );
-            self.at = At::Running;
+            self.progress = Progress::Running;
             self.accesses = 0;
-            self.own.clear();
+            self.written.clear();
         }
     }
 
     fn abort(&mut self) {
-        if self.at != At::Idle {
+        if self.progress != Progress::Idle {
             self.station.abort(&mut self.memory);
-            self.at = At::Idle;
+            self.progress = Progress::Idle;
         }
     }
 
@@ -164,16 +164,16 @@ impl Member {
             _ => memory.overwrite(offset, &value).map(|()| value),
         };
         match seen {
-            Err(AccessError::Missing { page }) => self.at = At::Missing(page),
+            Err(AccessError::Missing { page }) => self.progress = Progress::Missing(page),
             Err(other) => panic!("an access inside of the heap: {other}"),
             Ok(seen) => {
                 let (generation, number) = self.snapshot;
-                if kind < 2 && !self.own.contains(&offset) {
+                if kind < 2 && !self.written.contains(&offset) {
                     let expected = log.bytes(generation, number, offset, CELL_BYTES);
                     assert_eq!(seen[..], expected, "every access sees one commit");
                 }
                 if kind > 0 {
-                    self.own.push(offset);
+                    self.written.push(offset);
                 }
             }
         }
@@ -186,15 +186,15 @@ impl Member {
         }
         let reads = self.memory.read_set();
         self.writes = writes.clone();
-        self.asked = None;
+        self.commit_id = None;
         self.station.commit(reads, writes);
-        self.at = At::Committing;
+        self.progress = Progress::Committing;
     }
 
     /// The station has said `message`.
-    pub(super) fn said(&mut self, message: &ToLeader) {
+    pub(super) fn on_sent(&mut self, message: &ToLeader) {
         if let Some((id, _)) = message.commit() {
-            let before = self.asked.replace(id);
+            let before = self.commit_id.replace(id);
             assert!(
                 before.is_none_or(|before| before == id),
                 "sent again, it is the same"
@@ -203,35 +203,35 @@ impl Member {
     }
 
     /// Notes in which generation the station lives.
-    pub(super) fn look_around(&mut self) {
+    pub(super) fn update_generation(&mut self) {
         self.generation = self.station.generation().unwrap_or(self.generation);
-        let asked = self.asked.map(|asked| asked.incarnation);
-        if asked.is_some() && asked == self.station.incarnation() {
-            self.asked_in = self.generation;
+        let commit_id = self.commit_id.map(|commit_id| commit_id.incarnation);
+        if commit_id.is_some() && commit_id == self.station.incarnation() {
+            self.commit_generation = self.generation;
         }
     }
 
     /// The answer must be what the log says.
     fn settle(&mut self, log: &Log) {
-        self.look_around();
-        let outcome = self.station.settle(&mut self.memory);
+        self.update_generation();
+        let outcome = self.station.finish_commit(&mut self.memory);
         assert!(
             self.memory.is_idle(),
             "a settled transaction leaves no trace"
         );
-        self.at = At::Idle;
-        let commits = log.commits(self.asked_in);
-        match (outcome, self.asked) {
-            (Outcome::Committed(number), asked) => {
+        self.progress = Progress::Idle;
+        let commits = log.commits(self.commit_generation);
+        match (outcome, self.commit_id) {
+            (Outcome::Committed(number), commit_id) => {
                 let (id, writes) = &commits[number.0 as usize - 1];
-                assert_eq!((Some(*id), writes), (asked, &self.writes));
+                assert_eq!((Some(*id), writes), (commit_id, &self.writes));
             }
-            (Outcome::Refused(_) | Outcome::Lost, Some(asked)) => {
-                let found = commits.iter().any(|(id, _)| *id == asked);
-                assert!(!found, "{asked} is said not to be in the heap");
+            (Outcome::Rejected(_) | Outcome::SessionLost, Some(commit_id)) => {
+                let found = commits.iter().any(|(id, _)| *id == commit_id);
+                assert!(!found, "{commit_id} is said not to be in the heap");
             }
-            (Outcome::Refused(_), None) => panic!("nothing was asked"),
-            (Outcome::Lost | Outcome::Unknown, _) => {}
+            (Outcome::Rejected(_), None) => panic!("nothing was asked"),
+            (Outcome::SessionLost | Outcome::Unknown, _) => {}
         }
     }
 

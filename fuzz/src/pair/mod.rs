@@ -11,19 +11,19 @@
 //!
 //! What the leader appended to its log is the truth; a program sees it at one commit.
 
-mod log;
 mod member;
+mod wal;
 
 use plurix_protocol::Span;
 use plurix_protocol::leader::{Event, Settings};
 use plurix_protocol::station::State;
-use plurix_wire::message::SessionRefusal;
+use plurix_wire::message::SessionRejection;
 use plurix_wire::{CommitNumber, Durability, PAGE_BYTES};
 
 use crate::harness::cluster::Cluster;
 use crate::input::Input;
-use log::Log;
-use member::{At, Member};
+use member::{Member, Progress};
+use wal::Log;
 
 const PAGES: u32 = 6;
 const MEMBERS: usize = 3;
@@ -35,7 +35,7 @@ pub(crate) fn check(bytes: &[u8]) {
     let mut input = Input::new(bytes);
     let mut world = World::new(&mut input);
     for _ in 0..STEPS_MAX {
-        if input.is_over() {
+        if input.is_empty() {
             break;
         }
         world.step(&mut input);
@@ -56,13 +56,13 @@ impl World {
         let settings = Settings {
             stations_max: 8,
             recent_pages: [64, 1][input.below(2)],
-            history_bytes_max: [1 << 16, 0, 2048][input.below(3)],
+            version_store_bytes_max: [1 << 16, 0, 2048][input.below(3)],
             backlog_bytes_max: [1 << 16, 0, 400][input.below(3)],
             batch_bytes: [1 << 16, 1, 600][input.below(3)],
             ..Settings::new(u64::from(PAGES) * PAGE_BYTES as u64, durability)
         };
         let mut world = Self {
-            cluster: Cluster::of(settings),
+            cluster: Cluster::with_settings(settings),
             durability,
             log: Log::default(),
         };
@@ -77,42 +77,45 @@ impl World {
     fn step(&mut self, input: &mut Input<'_>) {
         let index = input.below(MEMBERS);
         match input.below(16) {
-            0..=2 => drop(self.cluster.deliver_up(index)),
-            3..=5 => drop(self.cluster.deliver_down(index)),
+            0..=2 => drop(self.cluster.deliver_to_leader(index)),
+            3..=5 => drop(self.cluster.deliver_to_station(index)),
             6..=10 => self.act(index, Some(input)),
             11 => self.cluster.flush(),
             12 => self.sync(),
             13 => self.tick(Span::from_millis([1, 60, 900, 2_500][input.below(4)])),
             14 if !self.cluster.is_connected(index) => self.connect(index),
-            14 => self.cluster.hang_up(index, input.byte() % 2 == 1, false),
-            _ => self.disaster(input, index),
+            14 => self
+                .cluster
+                .close_station_end(index, input.byte() % 2 == 1, false),
+            _ => self.inject_crash(input, index),
         }
         self.drive(index);
     }
 
     /// A program goes on.
     fn act(&mut self, index: usize, input: Option<&mut Input<'_>>) {
-        self.note_records();
+        self.collect_records();
         self.cluster.stations[index].act(input, &mut self.log);
     }
 
     /// Takes what the leader has appended.
-    fn note_records(&mut self) {
+    fn collect_records(&mut self) {
         let records = self.cluster.server.log.drain(..);
         records.for_each(|record| self.log.append(record));
     }
 
-    fn disaster(&mut self, input: &mut Input<'_>, index: usize) {
+    fn inject_crash(&mut self, input: &mut Input<'_>, index: usize) {
         match input.below(4) {
             0..=1 => {
-                let proves = input.byte() % 2 == 1;
-                self.cluster.hang_up(index, input.byte() % 2 == 1, proves);
+                let process_exited = input.byte() % 2 == 1;
+                self.cluster
+                    .close_station_end(index, input.byte() % 2 == 1, process_exited);
                 self.cluster.stations[index] = Member::new(input);
             }
             kind => {
-                self.note_records();
+                self.collect_records();
                 if kind == 3 {
-                    self.log.cut(input.byte(), self.durability);
+                    self.log.lose_power(input.byte(), self.durability);
                 }
                 let is_due = kind == 3 && self.durability == Durability::Memory;
                 let generation = is_due.then(|| self.log.next_generation());
@@ -126,7 +129,7 @@ impl World {
 
     fn connect(&mut self, index: usize) {
         let station = &self.cluster.stations[index].station;
-        if matches!(station.state(), State::Waiting) {
+        if matches!(station.state(), State::Disconnected) {
             self.cluster.connect(index);
             self.drive(index);
         }
@@ -134,15 +137,15 @@ impl World {
 
     /// What the library does after anything happened to a station.
     fn drive(&mut self, index: usize) {
-        self.cluster.say(index, Member::said);
+        self.cluster.send_from_station(index, Member::on_sent);
         let member = &mut self.cluster.stations[index];
-        member.look_around();
+        member.update_generation();
         match member.station.state() {
-            State::Waiting => self.cluster.hang_up(index, false, false),
-            State::Ended(refusal) => {
-                let passing = matches!(refusal, SessionRefusal::Full(_));
-                assert!(passing, "an honest station is refused: {refusal}");
-                self.cluster.hang_up(index, false, false);
+            State::Disconnected => self.cluster.close_station_end(index, false, false),
+            State::Rejected(rejection) => {
+                let is_transient = matches!(rejection, SessionRejection::Full(_));
+                assert!(is_transient, "an honest station is refused: {rejection}");
+                self.cluster.close_station_end(index, false, false);
                 self.cluster.stations[index].station.retry();
             }
             State::Opening | State::Active => {}
@@ -156,40 +159,40 @@ impl World {
         let is_due = now >= server.leader.next_timeout();
         for index in 0..MEMBERS {
             if self.cluster.stations[index].station.tick(now) {
-                self.cluster.hang_up(index, false, false);
+                self.cluster.close_station_end(index, false, false);
             }
             self.drive(index);
         }
         if is_due {
-            self.cluster.tell(Event::Tick);
+            self.cluster.handle_event(Event::Tick);
         }
     }
 
     /// The log is brought to disk.
     fn sync(&mut self) {
-        self.note_records();
+        self.collect_records();
         let through = self.log.sync();
         if self.durability == Durability::Durable {
-            self.cluster.tell(Event::Logged(through));
+            self.cluster.handle_event(Event::Logged(through));
         }
     }
 
     /// Everything is delivered and repaired until the cluster is at rest; then all agree.
     fn settle(&mut self) {
         let mut rounds = 0;
-        while !self.is_at_rest() {
+        while !self.is_quiescent() {
             rounds += 1;
             assert!(rounds < ROUNDS_MAX, "the cluster does not come to rest");
             for index in 0..MEMBERS {
                 if !self.cluster.is_connected(index) {
                     self.connect(index);
                 }
-                while self.cluster.deliver_up(index) {}
+                while self.cluster.deliver_to_leader(index) {}
             }
             self.sync();
             self.cluster.flush();
             for index in 0..MEMBERS {
-                while self.cluster.deliver_down(index) {}
+                while self.cluster.deliver_to_station(index) {}
                 self.act(index, None);
                 self.drive(index);
             }
@@ -203,27 +206,27 @@ impl World {
         }
     }
 
-    fn is_at_rest(&mut self) -> bool {
-        self.note_records();
+    fn is_quiescent(&mut self) -> bool {
+        self.collect_records();
         let newest = CommitNumber(self.log.newest());
         self.cluster.stations.iter().all(|member| {
-            member.at == At::Idle
+            member.progress == Progress::Idle
                 && member.station.state() == State::Active
                 && member.station.generation() == Some(self.log.generation)
                 && member.newest() >= newest
-                && !member.station.has_news()
+                && !member.station.has_pending_updates()
         })
     }
 }
 
 pub(crate) fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let settings = |durable: u8| vec![durable, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-    let busy = |durable: u8, disaster: u8| {
+    let busy = |durable: u8, inject_crash: u8| {
         let mut bytes = settings(durable);
         for n in 0..20u8 {
             let member = n % 3;
             bytes.extend([member, 0, member, 11, member, 3, member, 6, n, 0, 1, n]);
-            bytes.extend([member, 7, n, 1, member, 8, member, 12, member, disaster]);
+            bytes.extend([member, 7, n, 1, member, 8, member, 12, member, inject_crash]);
         }
         bytes
     };

@@ -1,18 +1,18 @@
 //! A station and a leader that says whatever it likes. The harness drives the station as the
 //! library does: what the station finds wrong ends the connection, and must have changed nothing.
 
-mod leader;
+mod hostile_leader;
 
 use std::collections::VecDeque;
 
 use plurix_memory::{AccessError, HeapMemory};
 use plurix_protocol::station::{Miss, Outcome, Settings, State, Station};
 use plurix_protocol::{Span, Time};
-use plurix_wire::message::{Request, SessionRefusal, ToLeader};
+use plurix_wire::message::{Request, SessionRejection, ToLeader};
 use plurix_wire::{CommitSequence, Incarnation, PAGE_BYTES, PageNumber};
 
 use crate::input::Input;
-use leader::Hostile;
+use hostile_leader::HostileLeader;
 
 const PAGES: u32 = 12;
 /// A larger heap is one that this process cannot map; the library then gives up.
@@ -23,7 +23,7 @@ pub(crate) fn check(bytes: &[u8]) {
     let mut input = Input::new(bytes);
     let mut world = World::new(&mut input);
     for _ in 0..STEPS_MAX {
-        if input.is_over() || world.is_over {
+        if input.is_empty() || world.is_finished {
             break;
         }
         world.step(&mut input);
@@ -33,7 +33,7 @@ pub(crate) fn check(bytes: &[u8]) {
 
 /// Where the program stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum At {
+enum Progress {
     Idle,
     Running,
     Missing(PageNumber),
@@ -46,11 +46,11 @@ struct World {
     /// Made when the leader has told the heap's size.
     memory: Option<HeapMemory>,
     is_connected: bool,
-    at: At,
+    progress: Progress,
     /// What was submitted and has not been settled; the oldest first.
     submitted: VecDeque<CommitSequence>,
-    leader: Hostile,
-    is_over: bool,
+    leader: HostileLeader,
+    is_finished: bool,
 }
 
 impl World {
@@ -65,43 +65,45 @@ impl World {
             station: Station::new(settings),
             memory: None,
             is_connected: false,
-            at: At::Idle,
+            progress: Progress::Idle,
             submitted: VecDeque::new(),
-            leader: Hostile::default(),
-            is_over: false,
+            leader: HostileLeader::default(),
+            is_finished: false,
         }
     }
 
     fn step(&mut self, input: &mut Input<'_>) {
         match input.below(16) {
-            0..=6 => self.hear(input),
-            7..=8 if self.at == At::Idle => self.begin(input),
+            0..=6 => self.receive(input),
+            7..=8 if self.progress == Progress::Idle => self.begin(input),
             7..=11 => self.act(input),
-            12 => self.between(input),
+            12 => self.between_transactions(input),
             13 => {
                 self.now = self.now + Span::from_millis([1, 150, 5_000][input.below(3)]);
                 if self.is_connected && self.station.tick(self.now) {
                     self.disconnect();
                 }
             }
-            14 if input.rarely(4) => self.copy(input),
+            14 if input.rarely(4) => self.follower_read(input),
             14 if self.is_connected => self.disconnect(),
             14 => self.connect(),
-            _ => self.station.ask_latest(),
+            _ => self.station.request_latest(),
         }
     }
 
     /// Another page server appears, answers, or is lost.
-    fn copy(&mut self, input: &mut Input<'_>) {
-        let copied = match self.station.next_copies() {
-            None if input.rarely(4) => self.station.lose_copier(),
+    fn follower_read(&mut self, input: &mut Input<'_>) {
+        let result = match self.station.poll_follower_read() {
+            None if input.rarely(4) => self.station.on_follower_disconnected(),
             None => {
-                self.station.has_copier();
+                self.station.on_follower_connected();
                 Ok(())
             }
-            Some(_) => self.station.copied(self.leader.copies(input)),
+            Some(_) => self
+                .station
+                .handle_follower_pages(self.leader.follower_pages(input)),
         };
-        if copied.is_err() && self.is_connected {
+        if result.is_err() && self.is_connected {
             self.disconnect();
         }
     }
@@ -118,20 +120,20 @@ impl World {
     }
 
     /// The leader says something; what is refused has changed nothing.
-    fn hear(&mut self, input: &mut Input<'_>) {
+    fn receive(&mut self, input: &mut Input<'_>) {
         if !self.is_connected {
             return self.connect();
         }
-        let before = self.sight();
+        let before = self.observable_state();
         let message = self.leader.message(input, &self.station);
         if let Err(error) = self.station.handle(self.now, message) {
-            assert_eq!(self.sight(), before, "{error}");
+            assert_eq!(self.observable_state(), before, "{error}");
             self.disconnect();
         }
     }
 
     /// What can be seen of the station.
-    fn sight(&self) -> impl PartialEq + std::fmt::Debug + use<> {
+    fn observable_state(&self) -> impl PartialEq + std::fmt::Debug + use<> {
         let station = &self.station;
         (
             (station.state(), station.incarnation(), station.generation()),
@@ -141,10 +143,10 @@ impl World {
                 station.heap_bytes(),
             ),
             (
-                station.has_news(),
-                station.is_answered(),
+                station.has_pending_updates(),
+                station.has_commit_result(),
                 station.has_latest(),
-                (station.in_flight(), station.is_clashed()),
+                (station.in_flight(), station.has_pipeline_conflict()),
             ),
             station.members().clone(),
         )
@@ -153,22 +155,22 @@ impl World {
     /// What the library does after anything happened.
     fn drive(&mut self) {
         while let Some(message) = self.station.poll() {
-            if let ToLeader::Request(_, Request::Fetch { run, .. }) = message {
-                self.leader.asked.extend(run.pages());
+            if let ToLeader::Request(_, Request::Fetch { range, .. }) = message {
+                self.leader.requested.extend(range.pages());
             }
         }
         match self.station.state() {
-            State::Waiting if self.is_connected => self.disconnect(),
-            State::Ended(SessionRefusal::StationTaken(_)) => {
+            State::Disconnected if self.is_connected => self.disconnect(),
+            State::Rejected(SessionRejection::StationTaken(_)) => {
                 self.station.retry();
                 self.is_connected = false;
             }
-            State::Ended(_) => self.is_over = true,
+            State::Rejected(_) => self.is_finished = true,
             _ => {}
         }
         if let (None, Some(bytes)) = (&self.memory, self.station.heap_bytes()) {
             if bytes > HEAP_BYTES_MAX {
-                self.is_over = true;
+                self.is_finished = true;
             } else {
                 let memory = HeapMemory::emulated(bytes);
                 self.memory = Some(memory.expect("a small heap can be allocated"));
@@ -185,21 +187,21 @@ impl World {
             let count = input.below(PAGES as usize) as u32;
             self.station.prefetch(first, count);
         }
-        self.station.absorb(memory);
-        self.hear_settled();
+        self.station.apply_updates(memory);
+        self.drain_outcomes();
         let memory = self.memory.as_mut().expect("seen above");
-        if self.station.may_submit() && self.station.begin(memory).is_some() {
-            self.at = At::Running;
+        if self.station.can_submit() && self.station.begin(memory).is_some() {
+            self.progress = Progress::Running;
         }
-        self.hear_settled();
+        self.drain_outcomes();
     }
 
     /// Takes what was settled of the submitted, as the library does.
-    fn hear_settled(&mut self) {
-        while let Some((sequence, outcome)) = self.station.next_settled() {
+    fn drain_outcomes(&mut self) {
+        while let Some((sequence, outcome)) = self.station.poll_outcome() {
             let oldest = self.submitted.pop_front();
             assert_eq!(oldest, Some(sequence), "in the order of submission");
-            if matches!(outcome, Outcome::Refused(_) | Outcome::Lost) {
+            if matches!(outcome, Outcome::Rejected(_) | Outcome::SessionLost) {
                 self.submitted.clear();
             }
         }
@@ -211,31 +213,31 @@ impl World {
         let Some(memory) = &mut self.memory else {
             return;
         };
-        match self.at {
-            At::Idle => {}
-            At::Running => self.run(input),
-            At::Missing(page) => match self.station.miss(page, memory) {
+        match self.progress {
+            Progress::Idle => {}
+            Progress::Running => self.run_transaction(input),
+            Progress::Missing(page) => match self.station.miss(page, memory) {
                 Miss::Pending => assert!(!self.station.has_arrived(page)),
                 Miss::Installed => {
                     assert!(memory.is_present(page));
-                    self.at = At::Running;
+                    self.progress = Progress::Running;
                 }
-                Miss::SnapshotTooOld | Miss::Lost => {
+                Miss::SnapshotTooOld | Miss::SessionLost => {
                     self.station.abort(memory);
-                    self.at = At::Idle;
+                    self.progress = Progress::Idle;
                 }
             },
-            At::Committing if self.station.is_answered() => {
-                self.station.settle(memory);
+            Progress::Committing if self.station.has_commit_result() => {
+                self.station.finish_commit(memory);
                 assert!(memory.is_idle(), "a settled transaction leaves no trace");
-                self.at = At::Idle;
+                self.progress = Progress::Idle;
             }
-            At::Committing => {}
+            Progress::Committing => {}
         }
     }
 
     /// One access, or the end of the transaction.
-    fn run(&mut self, input: &mut Input<'_>) {
+    fn run_transaction(&mut self, input: &mut Input<'_>) {
         let memory = self.memory.as_mut().expect("a transaction has memory");
         let offset =
             input.below(PAGES as usize) as u64 * PAGE_BYTES as u64 + 8 * input.below(16) as u64;
@@ -245,14 +247,14 @@ impl World {
             2 => memory.overwrite(offset, &[input.byte(); 8]),
             3 => {
                 self.station.abort(memory);
-                self.at = At::Idle;
+                self.progress = Progress::Idle;
                 return;
             }
             4 => return self.commit(),
             _ => return self.submit(),
         };
         if let Err(AccessError::Missing { page }) = accessed {
-            self.at = At::Missing(page);
+            self.progress = Progress::Missing(page);
         }
     }
 
@@ -262,7 +264,7 @@ impl World {
         let writes = memory.write_set();
         if self.submitted.is_empty() && !writes.is_empty() {
             self.station.commit(memory.read_set(), writes);
-            self.at = At::Committing;
+            self.progress = Progress::Committing;
         }
     }
 
@@ -280,12 +282,12 @@ impl World {
         if let Some(sequence) = self.station.submit(reads, writes, memory) {
             self.submitted.push_back(sequence);
         }
-        self.at = At::Idle;
+        self.progress = Progress::Idle;
     }
 
     /// Gives up pages between transactions, or the session.
-    fn between(&mut self, input: &mut Input<'_>) {
-        if let (At::Idle, Some(memory)) = (self.at, &mut self.memory) {
+    fn between_transactions(&mut self, input: &mut Input<'_>) {
+        if let (Progress::Idle, Some(memory)) = (self.progress, &mut self.memory) {
             let chosen = input.byte();
             let present: Vec<PageNumber> = memory.present_pages().collect();
             let victims = present
@@ -300,7 +302,7 @@ impl World {
 }
 
 /// The only life that the leader gives, mostly.
-const LIFE: Incarnation = Incarnation(1 << 32 | 1);
+const INCARNATION: Incarnation = Incarnation(1 << 32 | 1);
 
 pub(crate) fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let mut bytes = vec![0, 0, 0, 0, 0];

@@ -1,8 +1,8 @@
 //! Runs the C programs of `crates/capi/tests/programs` on stations, with and without kills, and compares what they print
 //! with the same sources as threads of one process.
 
+mod jobs;
 mod speed;
-mod submitted;
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -19,12 +19,12 @@ struct Program {
     name: &'static str,
     arguments: &'static [&'static str],
     /// Those of a run that is long enough to be killed.
-    longer: &'static [&'static str],
+    long_arguments: &'static [&'static str],
     models: &'static [&'static str],
 }
 
 /// How a program is run.
-struct Way<'w> {
+struct RunConfig<'w> {
     model: &'w str,
     coherence: &'w str,
     stations: u32,
@@ -33,12 +33,12 @@ struct Way<'w> {
 
 const WEAK_AND_TSO: &[&str] = &["weak", "tso"];
 /// All stations have the same memory, as by default on one machine.
-const TOGETHER: &str = "together";
+const HOST_SHARED: &str = "together";
 
 /// What `plurix run` is told of a model, or of that.
-fn flags(model: &str) -> Vec<String> {
+fn model_flags(model: &str) -> Vec<String> {
     match model {
-        TOGETHER => Vec::new(),
+        HOST_SHARED => Vec::new(),
         model => vec!["--apart".to_owned(), format!("--model={model}")],
     }
 }
@@ -47,103 +47,103 @@ const PROGRAMS: [Program; 15] = [
     Program {
         name: "grid",
         arguments: &["-pP", "-n200", "-s50"],
-        longer: &["-pP", "-n200", "-s4000"],
+        long_arguments: &["-pP", "-n200", "-s4000"],
         models: WEAK_AND_TSO,
     },
     Program {
         name: "blocks",
         arguments: &["-pP", "-n256"],
-        longer: &["-pP", "-n768"],
+        long_arguments: &["-pP", "-n768"],
         models: WEAK_AND_TSO,
     },
     Program {
         name: "exchange",
         arguments: &["P", "128", "5"],
-        longer: &["P", "256", "60"],
+        long_arguments: &["P", "256", "60"],
         models: WEAK_AND_TSO,
     },
     Program {
         name: "radix",
         arguments: &["P", "20000"],
-        longer: &["P", "1500000"],
+        long_arguments: &["P", "1500000"],
         models: WEAK_AND_TSO,
     },
     Program {
         name: "tree",
         arguments: &["P", "500", "2"],
-        longer: &["P", "1000", "6"],
+        long_arguments: &["P", "1000", "6"],
         models: WEAK_AND_TSO,
     },
     Program {
         name: "bodies",
         arguments: &["P", "1000", "3"],
-        longer: &["P", "5000", "30"],
+        long_arguments: &["P", "5000", "30"],
         // Its workers wait for each other's stores without a lock.
         models: &["tso", "sequential"],
     },
     Program {
         name: "stars",
         arguments: &["P", "2000", "3"],
-        longer: &["P", "4000", "20"],
+        long_arguments: &["P", "4000", "20"],
         // On sequential memory its stars go back and forth for many seconds.
         models: &["tso"],
     },
     Program {
         name: "tasks",
         arguments: &["P", "7"],
-        longer: &["P", "10"],
+        long_arguments: &["P", "10"],
         models: WEAK_AND_TSO,
     },
     Program {
         name: "large",
         arguments: &["P", "3"],
-        longer: &["P", "30"],
+        long_arguments: &["P", "30"],
         models: WEAK_AND_TSO,
     },
     Program {
         name: "late",
         arguments: &["P", "40"],
-        longer: &["P", "600"],
+        long_arguments: &["P", "600"],
         models: WEAK_AND_TSO,
     },
     Program {
         name: "input",
         arguments: &["P"],
-        longer: &["P", "other.txt"],
+        long_arguments: &["P", "other.txt"],
         models: WEAK_AND_TSO,
     },
     Program {
         name: "files",
         arguments: &["P", "50"],
-        longer: &["P", "4000"],
+        long_arguments: &["P", "4000"],
         models: WEAK_AND_TSO,
     },
     Program {
         name: "offsets",
         arguments: &["P", "5"],
-        longer: &["P", "400"],
+        long_arguments: &["P", "400"],
         models: WEAK_AND_TSO,
     },
     Program {
         name: "chatter",
         arguments: &["P", "5"],
-        longer: &["P", "200"],
+        long_arguments: &["P", "200"],
         models: WEAK_AND_TSO,
     },
     Program {
         name: "sections",
         arguments: &["P"],
-        longer: &["P"],
+        long_arguments: &["P"],
         models: WEAK_AND_TSO,
     },
 ];
 
 /// What `accounts.c` prints,
-const ACCOUNTS: &str = "3 of 3 workers\n1600 in all accounts\n";
+const ACCOUNTS_OUTPUT: &str = "3 of 3 workers\n1600 in all accounts\n";
 /// `gone.c`,
-const GONE: &str = "0 letters found\n";
+const GONE_OUTPUT: &str = "0 letters found\n";
 /// and `shapes.cc`.
-const SHAPES: &str = "\
+const SHAPES_OUTPUT: &str = "\
 thrown by the second
 the first one, by a name that is long: 1497753000
 the second: 1503746000
@@ -177,81 +177,81 @@ pub(crate) fn check(root: &Path, options: &Options) -> Result<()> {
     if !plurix_skip::require_program("m4", &["--version"]) {
         return Ok(());
     }
-    let target = install_c::target(root);
+    let target = install_c::target_dir(root);
     let source = root.join("crates/capi/tests/programs");
     if options.speed {
-        let place = target.join("c-programs-speed");
-        install_c::install(root, &install_c::Options::optimised(&place))?;
-        let bench = Bench {
+        let work_dir = target.join("c-programs-speed");
+        install_c::install(root, &install_c::Options::optimized(&work_dir))?;
+        let harness = Harness {
             source,
             plurix: target.join("release/plurix"),
-            place,
+            work_dir,
         };
-        return speed::measure(&bench, options);
+        return speed::measure(&harness, options);
     }
-    let place = target.join("c-programs");
-    install_c::install(root, &install_c::Options::checked(&place))?;
-    let bench = Bench {
+    let work_dir = target.join("c-programs");
+    install_c::install(root, &install_c::Options::with_assertions(&work_dir))?;
+    let harness = Harness {
         source,
         plurix: target.join("debug/plurix"),
-        place,
+        work_dir,
     };
-    bench.write_input()?;
-    let begun = Instant::now();
+    harness.write_input()?;
+    let started = Instant::now();
     let mut runs = 0;
     for program in &PROGRAMS {
         if options.only.is_empty() || options.only.iter().any(|name| name == program.name) {
-            bench.build(program.name)?;
-            runs += bench.run_all(program, options)?;
+            harness.build(program.name)?;
+            runs += harness.run_all(program, options)?;
         }
     }
     if options.only.is_empty() {
-        bench.run_own("cc", "accounts.c", ACCOUNTS)?;
-        bench.run_own("cc", "gone.c", GONE)?;
-        bench.run_own("c++", "shapes.cc", SHAPES)?;
+        harness.run_api_program("cc", "accounts.c", ACCOUNTS_OUTPUT)?;
+        harness.run_api_program("cc", "gone.c", GONE_OUTPUT)?;
+        harness.run_api_program("c++", "shapes.cc", SHAPES_OUTPUT)?;
         for coherence in ["update", "invalidate"] {
-            submitted::outlive(&bench.plurix, &bench.place, coherence)?;
+            jobs::job_survives_restart(&harness.plurix, &harness.work_dir, coherence)?;
         }
-        if let Some(ledger) = bench.build_own("cc", "ledger.c")? {
-            submitted::remember(&bench.plurix, &bench.place, &ledger)?;
+        if let Some(ledger) = harness.build_api_program("cc", "ledger.c")? {
+            jobs::commits_survive_rollback(&harness.plurix, &harness.work_dir, &ledger)?;
         }
         runs += 6;
     }
     ensure!(runs > 0, "there is no such program");
     println!(
         "{runs} runs as by threads, in {:.0} s",
-        begun.elapsed().as_secs_f64()
+        started.elapsed().as_secs_f64()
     );
     Ok(())
 }
 
 /// Where programs are built and run.
-struct Bench {
+struct Harness {
     source: PathBuf,
     plurix: PathBuf,
-    place: PathBuf,
+    work_dir: PathBuf,
 }
 
-impl Bench {
+impl Harness {
     /// What `input` reads.
     fn write_input(&self) -> Result<()> {
         let values: Vec<String> = (0..2000)
             .map(|at| format!("{:.3}", f64::from(at * 37 % 1000) / 1e3))
             .collect();
         fs::write(
-            self.place.join("values.txt"),
+            self.work_dir.join("values.txt"),
             format!("2000\n{}\n", values.join("\n")),
         )?;
-        fs::write(self.place.join("parameters"), "values.txt 300\n")?;
+        fs::write(self.work_dir.join("parameters"), "values.txt 300\n")?;
         Ok(())
     }
 
-    /// Compiles a program for stations, and for threads as `NAME.threads`.
+    /// Compiles a program for stations, and for threads as `NAME.run_on_threads`.
     fn build(&self, name: &str) -> Result<()> {
         let source = self.source.join(name).with_extension("C");
-        for (macros, end) in [("c.m4", "stations"), ("pthreads.m4", "threads")] {
+        for (macros, variant) in [("c.m4", "stations"), ("pthreads.m4", "threads")] {
             let expanded = Command::new("m4")
-                .arg(self.place.join("share/plurix").join(macros))
+                .arg(self.work_dir.join("share/plurix").join(macros))
                 .arg(&source)
                 .output()?;
             ensure!(
@@ -259,16 +259,16 @@ impl Bench {
                 "m4 {macros} {}",
                 source.display()
             );
-            let file = self.place.join(format!("{name}.{end}.c"));
+            let file = self.work_dir.join(format!("{name}.{variant}.c"));
             fs::write(&file, expanded.stdout)?;
-            let flags = match end {
+            let flags = match variant {
                 "threads" => vec!["-pthread".to_owned()],
-                _ => install_c::flags(&self.place),
+                _ => install_c::flags(&self.work_dir),
             };
             let compiled = Command::new("cc")
                 // Where a short loop begins can make up to 40 % of its time.
                 .args(["-O2", "-falign-functions=64", "-g", "-w", "-o"])
-                .arg(self.place.join(format!("{name}.{end}")))
+                .arg(self.work_dir.join(format!("{name}.{variant}")))
                 .arg(&file)
                 .args(flags)
                 .arg("-lm")
@@ -279,23 +279,23 @@ impl Bench {
     }
 
     /// Compiles a program that calls the functions of `plurix.h`, if there is a compiler.
-    fn build_own(&self, compiler: &str, file: &str) -> Result<Option<PathBuf>> {
+    fn build_api_program(&self, compiler: &str, file: &str) -> Result<Option<PathBuf>> {
         if !plurix_skip::require_program(compiler, &["--version"]) {
             return Ok(None);
         }
-        let program = self.place.join(file).with_extension("own");
+        let program = self.work_dir.join(file).with_extension("own");
         let compiled = Command::new(compiler)
             .args(["-O2", "-g", "-Wall", "-Wextra", "-Werror", "-o"])
             .args([&program, &self.source.join(file)])
-            .args(install_c::flags(&self.place))
+            .args(install_c::flags(&self.work_dir))
             .status()?;
         ensure!(compiled.success(), "cannot compile {file}");
         Ok(Some(program))
     }
 
     /// Runs such a program, while a station is killed.
-    fn run_own(&self, compiler: &str, file: &str, expected: &str) -> Result<()> {
-        let Some(program) = self.build_own(compiler, file)? else {
+    fn run_api_program(&self, compiler: &str, file: &str, expected: &str) -> Result<()> {
+        let Some(program) = self.build_api_program(compiler, file)? else {
             return Ok(());
         };
         let run = Command::new(&self.plurix)
@@ -305,8 +305,8 @@ impl Bench {
             .stdin(Stdio::null())
             .output()?;
         let found = String::from_utf8_lossy(&run.stdout);
-        let told = String::from_utf8_lossy(&run.stderr);
-        ensure!(found == expected, "{file} has printed:\n{found}\n{told}");
+        let stderr = String::from_utf8_lossy(&run.stderr);
+        ensure!(found == expected, "{file} has printed:\n{found}\n{stderr}");
         println!("{file}, 3 stations");
         Ok(())
     }
@@ -319,26 +319,26 @@ impl Bench {
                     continue;
                 }
                 let arguments = match kills {
-                    true => program.longer,
+                    true => program.long_arguments,
                     false => program.arguments,
                 };
                 let arguments: Vec<String> = arguments
                     .iter()
                     .map(|word| word.replace('P', &stations.to_string()))
                     .collect();
-                let expected = self.threads(program.name, &arguments)?;
-                let models = std::iter::once(&TOGETHER).chain(program.models);
+                let expected = self.run_on_threads(program.name, &arguments)?;
+                let models = std::iter::once(&HOST_SHARED).chain(program.models);
                 let models = models.map(|model| (*model, "update"));
-                let kept = (stations == 2).then_some((TOGETHER, "invalidate"));
-                for (model, coherence) in models.chain(kept) {
-                    let begun = Instant::now();
-                    let way = Way {
+                let invalidate = (stations == 2).then_some((HOST_SHARED, "invalidate"));
+                for (model, coherence) in models.chain(invalidate) {
+                    let started = Instant::now();
+                    let config = RunConfig {
                         model,
                         coherence,
                         stations,
                         kills,
                     };
-                    let found = self.stations(program.name, &arguments, &way)?;
+                    let found = self.run_on_stations(program.name, &arguments, &config)?;
                     if found.stdout != expected.stdout
                         || found.status.code() != expected.status.code()
                     {
@@ -355,13 +355,13 @@ impl Bench {
                             text(&found.stderr)
                         );
                     }
-                    let deaths = String::from_utf8_lossy(&found.stderr)
+                    let failures = String::from_utf8_lossy(&found.stderr)
                         .matches(" died (")
                         .count();
                     println!(
-                        "{:9} {stations} stations, {model:10} {coherence:10} {deaths} deaths {:5.2} s",
+                        "{:9} {stations} stations, {model:10} {coherence:10} {failures} deaths {:5.2} s",
                         program.name,
-                        begun.elapsed().as_secs_f64()
+                        started.elapsed().as_secs_f64()
                     );
                     runs += 1;
                 }
@@ -371,40 +371,45 @@ impl Bench {
     }
 
     fn input(&self) -> Result<File> {
-        File::open(self.place.join("parameters")).context("the input of the programs")
+        File::open(self.work_dir.join("parameters")).context("the input of the programs")
     }
 
-    fn threads(&self, name: &str, arguments: &[String]) -> Result<Output> {
-        let program = self.place.join(format!("{name}.threads"));
+    fn run_on_threads(&self, name: &str, arguments: &[String]) -> Result<Output> {
+        let program = self.work_dir.join(format!("{name}.threads"));
         let run = Command::new(program)
             .args(arguments)
             .stdin(self.input()?)
-            .current_dir(&self.place)
+            .current_dir(&self.work_dir)
             .output();
         Ok(run?)
     }
 
-    fn stations(&self, name: &str, arguments: &[String], way: &Way<'_>) -> Result<Output> {
+    fn run_on_stations(
+        &self,
+        name: &str,
+        arguments: &[String],
+        config: &RunConfig<'_>,
+    ) -> Result<Output> {
         let mut command = Command::new(&self.plurix);
         command
             .args(["run", "--timeout=60s", "--every=100ms"])
-            .args(flags(way.model))
-            .arg(format!("--coherence={}", way.coherence))
-            .arg(format!("--stations={}", way.stations));
-        if way.kills {
-            let second = 2.min(way.stations);
+            .args(model_flags(config.model))
+            .arg(format!("--coherence={}", config.coherence))
+            .arg(format!("--stations={}", config.stations));
+        if config.kills {
+            let second = 2.min(config.stations);
             command.args([
                 "--kill=1@100ms",
                 &format!("--kill={second}@250ms"),
                 "--kill=server@400ms",
             ]);
         }
-        let program = self.place.join(format!("{name}.stations"));
+        let program = self.work_dir.join(format!("{name}.stations"));
         command
             .arg(program)
             .args(arguments)
             .stdin(self.input()?)
-            .current_dir(&self.place);
+            .current_dir(&self.work_dir);
         Ok(command.output()?)
     }
 }

@@ -9,7 +9,7 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-use super::{Bench, Options, TOGETHER, WEAK_AND_TSO, flags};
+use super::{HOST_SHARED, Harness, Options, WEAK_AND_TSO, model_flags};
 
 /// What is measured of a program.
 struct Case {
@@ -58,16 +58,16 @@ const CASES: [Case; 14] = [
 ];
 
 /// So much longer may a program take with a recovery line at each barrier.
-const CUTS_MAX: f64 = 1.05;
-/// Arguments of `cuts` for rounds of some 25, 100 and 250 ms. 100 MB are shared, and 1 % of the pages change in each.
-const ROUNDS: [&str; 3] = ["2 25600 120 15", "2 25600 45 70", "2 25600 21 200"];
+const MAX_CHECKPOINT_SLOWDOWN: f64 = 1.05;
+/// Arguments of `workload` for rounds of some 25, 100 and 250 ms. 100 MB are shared, and 1 % of the pages change in each.
+const CHECKPOINT_WORKLOADS: [&str; 3] = ["2 25600 120 15", "2 25600 45 70", "2 25600 21 200"];
 /// Each barrier is a recovery line.
-const EACH_BARRIER: &str = "--every=10ms";
+const CHECKPOINT_EVERY_BARRIER: &str = "--every=10ms";
 /// From the death of a worker until all compute again.
-const DEATH_MS_MAX: f64 = 100.0;
+const MAX_RECOVERY_MS: f64 = 100.0;
 
 /// Prints the table, from so many rounds.
-pub(super) fn measure(bench: &Bench, options: &Options) -> Result<()> {
+pub(super) fn measure(harness: &Harness, options: &Options) -> Result<()> {
     let Options { only, rounds, .. } = options;
     let rounds = *rounds;
     let is_wanted = |name: &str| only.is_empty() || only.iter().any(|only| only == name);
@@ -76,14 +76,17 @@ pub(super) fn measure(bench: &Bench, options: &Options) -> Result<()> {
     );
     println!("|---|---|---|---|---|---|---|---|");
     for case in CASES.iter().filter(|case| is_wanted(case.program)) {
-        bench.build(case.program)?;
+        harness.build(case.program)?;
         for model in models(case, options) {
-            let pairs = alternate(rounds, || {
-                let threads = by_threads(bench, case)?;
-                let how = ["--checkpoint=none"];
-                Ok((threads, by_stations(bench, case, model, &how, &[])?))
+            let pairs = repeat_after_warmup(rounds, || {
+                let threads = time_on_threads(harness, case)?;
+                let run_flags = ["--checkpoint=none"];
+                Ok((
+                    threads,
+                    time_on_stations(harness, case, model, &run_flags, &[])?,
+                ))
             })?;
-            let speed = Spread::of(pairs.iter().map(|(threads, stations)| threads / stations));
+            let speed = Summary::of(pairs.iter().map(|(threads, stations)| threads / stations));
             println!(
                 "| `{}`{} | `{}` | {model} | {:.2} s | {:.2} s | {speed:.2} | ≥ {} | {} |",
                 case.program,
@@ -93,17 +96,17 @@ pub(super) fn measure(bench: &Bench, options: &Options) -> Result<()> {
                     ""
                 },
                 case.arguments,
-                Spread::of(pairs.iter().map(|pair| pair.0)).median,
-                Spread::of(pairs.iter().map(|pair| pair.1)).median,
+                Summary::of(pairs.iter().map(|pair| pair.0)).median,
+                Summary::of(pairs.iter().map(|pair| pair.1)).median,
                 case.target,
-                met(speed.median >= case.target)
+                format_verdict(speed.median >= case.target)
             );
         }
     }
     if is_wanted("cuts") {
-        bench.build("cuts")?;
+        harness.build("cuts")?;
         println!();
-        lines(bench, options)?;
+        measure_checkpoints(harness, options)?;
     }
     Ok(())
 }
@@ -112,110 +115,122 @@ pub(super) fn measure(bench: &Bench, options: &Options) -> Result<()> {
 fn models<'c>(case: &Case, options: &Options) -> &'c [&'static str] {
     match options.apart {
         true => case.models,
-        false => &[TOGETHER],
+        false => &[HOST_SHARED],
     }
 }
 
 /// What recovery lines cost, and a death.
-fn lines(bench: &Bench, options: &Options) -> Result<()> {
-    let cuts = |arguments| case("cuts", arguments, WEAK_AND_TSO, 0.0);
+fn measure_checkpoints(harness: &Harness, options: &Options) -> Result<()> {
+    let workload = |arguments| case("cuts", arguments, WEAK_AND_TSO, 0.0);
     println!("| model | a round | with a line at each barrier | a line costs | target | met |");
     println!("|---|---|---|---|---|---|");
-    for model in models(&cuts(ROUNDS[0]), options) {
-        for arguments in ROUNDS {
-            let run = |how| by_stations(bench, &cuts(arguments), model, &[how], &[]);
-            let pairs = alternate(options.rounds, || {
-                Ok((run("--checkpoint=none")?, run(EACH_BARRIER)?))
+    for model in models(&workload(CHECKPOINT_WORKLOADS[0]), options) {
+        for arguments in CHECKPOINT_WORKLOADS {
+            let run = |run_flags| {
+                time_on_stations(harness, &workload(arguments), model, &[run_flags], &[])
+            };
+            let pairs = repeat_after_warmup(options.rounds, || {
+                Ok((run("--checkpoint=none")?, run(CHECKPOINT_EVERY_BARRIER)?))
             })?;
-            let round = Spread::of(pairs.iter().map(|(without, _)| 1e3 * without));
-            let longer = Spread::of(pairs.iter().map(|(without, with)| with / without));
-            let cost = Spread::of(pairs.iter().map(|(without, with)| 1e3 * (with - without)));
+            let round = Summary::of(pairs.iter().map(|(without, _)| 1e3 * without));
+            let slowdown = Summary::of(pairs.iter().map(|(without, with)| with / without));
+            let cost = Summary::of(pairs.iter().map(|(without, with)| 1e3 * (with - without)));
             println!(
-                "| {model} | {:.0} ms | {longer:.3} times as long | {cost:.1} ms | ≤ {CUTS_MAX} | {} |",
+                "| {model} | {:.0} ms | {slowdown:.3} times as long | {cost:.1} ms | ≤ {MAX_CHECKPOINT_SLOWDOWN} | {} |",
                 round.median,
-                met(longer.median <= CUTS_MAX)
+                format_verdict(slowdown.median <= MAX_CHECKPOINT_SLOWDOWN)
             );
         }
     }
     println!();
-    let note = bench.place.join("death");
-    for model in models(&cuts(ROUNDS[0]), options) {
-        let times = alternate(options.rounds, || {
+    let marker_file = harness.work_dir.join("death");
+    for model in models(&workload(CHECKPOINT_WORKLOADS[0]), options) {
+        let times = repeat_after_warmup(options.rounds, || {
             // There is none the first time.
-            let _ = std::fs::remove_file(&note);
-            by_stations(bench, &cuts(ROUNDS[0]), model, &[EACH_BARRIER], &[&note])
+            let _ = std::fs::remove_file(&marker_file);
+            time_on_stations(
+                harness,
+                &workload(CHECKPOINT_WORKLOADS[0]),
+                model,
+                &[CHECKPOINT_EVERY_BARRIER],
+                &[&marker_file],
+            )
         })?;
-        let time = Spread::of(times.iter().map(|seconds| 1e3 * seconds));
+        let time = Summary::of(times.iter().map(|seconds| 1e3 * seconds));
         println!(
-            "- A worker killed, {model}: all compute again after {time:.0} ms, target {DEATH_MS_MAX}: {}",
-            met(time.median <= DEATH_MS_MAX)
+            "- A worker killed, {model}: all compute again after {time:.0} ms, target {MAX_RECOVERY_MS}: {}",
+            format_verdict(time.median <= MAX_RECOVERY_MS)
         );
     }
     Ok(())
 }
 
 /// The results of so many rounds; one before them, which warms up, does not count.
-fn alternate<T>(rounds: u32, mut round: impl FnMut() -> Result<T>) -> Result<Vec<T>> {
+fn repeat_after_warmup<T>(rounds: u32, mut round: impl FnMut() -> Result<T>) -> Result<Vec<T>> {
     round()?;
     (0..rounds.max(1)).map(|_| round()).collect()
 }
 
 /// Seconds.
-fn by_threads(bench: &Bench, case: &Case) -> Result<f64> {
-    let begun = Instant::now();
-    let status = Command::new(bench.place.join(format!("{}.threads", case.program)))
+fn time_on_threads(harness: &Harness, case: &Case) -> Result<f64> {
+    let started = Instant::now();
+    let status = Command::new(harness.work_dir.join(format!("{}.threads", case.program)))
         .args(case.arguments.split(' '))
         .stdout(Stdio::null())
         .status()?;
     ensure!(status.success(), "{} by threads: {status}", case.program);
-    Ok(begun.elapsed().as_secs_f64())
+    Ok(started.elapsed().as_secs_f64())
 }
 
 /// Seconds from `main` to its end, or those that the program has printed. `files` are its last arguments.
-fn by_stations(
-    bench: &Bench,
+fn time_on_stations(
+    harness: &Harness,
     case: &Case,
     model: &str,
-    how: &[&str],
+    run_flags: &[&str],
     files: &[&Path],
 ) -> Result<f64> {
-    let run = Command::new(&bench.plurix)
+    let run = Command::new(&harness.plurix)
         .args(["run", "--json", "--quiet", "--timeout=5min"])
         .arg(format!("--stations={}", case.stations))
-        .args(flags(model))
-        .args(how)
-        .arg(bench.place.join(format!("{}.stations", case.program)))
+        .args(model_flags(model))
+        .args(run_flags)
+        .arg(harness.work_dir.join(format!("{}.stations", case.program)))
         .args(case.arguments.split(' '))
         .args(files)
         .stdin(Stdio::null())
         .output()?;
-    let told = String::from_utf8_lossy(&run.stderr);
-    ensure!(run.status.success(), "{} on stations: {told}", case.program);
+    let stderr = String::from_utf8_lossy(&run.stderr);
+    ensure!(
+        run.status.success(),
+        "{} on stations: {stderr}",
+        case.program
+    );
     let summary: Value = serde_json::from_slice(&run.stdout)?;
     let facts = &summary["facts"];
     let printed = facts["output"].as_str().unwrap_or_default();
-    let own = printed
+    let self_reported = printed
         .split_once("seconds ")
         .map(|(_, seconds)| seconds.trim().parse());
-    match own {
-        Some(own) => Ok(own?),
+    match self_reported {
+        Some(self_reported) => Ok(self_reported?),
         None => facts["program seconds"]
             .as_f64()
             .context("the summary has no time"),
     }
 }
 
-fn met(is_met: bool) -> &'static str {
+fn format_verdict(is_met: bool) -> &'static str {
     if is_met { "yes" } else { "**no**" }
 }
 
-struct Spread {
+struct Summary {
     median: f64,
-    least: f64,
-    most: f64,
+    min: f64,
+    max: f64,
 }
 
-impl Spread {
+impl Summary {
     /// There is at least one value.
     fn of(values: impl Iterator<Item = f64>) -> Self {
         let mut values: Vec<f64> = values.collect();
@@ -223,20 +238,16 @@ impl Spread {
         let last = values.len() - 1;
         Self {
             median: f64::midpoint(values[last / 2], values[values.len() / 2]),
-            least: values[0],
-            most: values[last],
+            min: values[0],
+            max: values[last],
         }
     }
 }
 
-impl fmt::Display for Spread {
+impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let digits = f.precision().unwrap_or(2);
-        let Self {
-            median,
-            least,
-            most,
-        } = self;
-        write!(f, "{median:.digits$} ({least:.digits$}–{most:.digits$})")
+        let Self { median, min, max } = self;
+        write!(f, "{median:.digits$} ({min:.digits$}–{max:.digits$})")
     }
 }

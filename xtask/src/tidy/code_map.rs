@@ -26,7 +26,7 @@ pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
     let missing = crates(repository)
         .into_iter()
         .filter(|directory| !named.iter().any(|(_, path)| path == directory));
-    let gone = named.iter().filter(|(_, path)| !repository.exists(path));
+    let stale = named.iter().filter(|(_, path)| !repository.exists(path));
     let missing = missing.map(|directory| {
         Violation::new(
             MAP,
@@ -35,7 +35,7 @@ pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
             "add it",
         )
     });
-    let gone = gone.map(|(line, path)| {
+    let stale = stale.map(|(line, path)| {
         Violation::new(
             MAP,
             *line,
@@ -43,7 +43,7 @@ pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
             "name what took its place",
         )
     });
-    missing.chain(gone).collect()
+    missing.chain(stale).collect()
 }
 
 /// The directories of all crates.
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     fn found(map: &str) -> Vec<(usize, String)> {
-        let repository = Repository::of([
+        let repository = Repository::from_files([
             (MAP, map),
             ("crates/wire/Cargo.toml", ""),
             ("crates/wire/src/lib.rs", ""),
@@ -78,29 +78,35 @@ mod tests {
         ]);
         check(&repository)
             .into_iter()
-            .map(|v| (v.line, v.what))
+            .map(|v| (v.line, v.message))
             .collect()
     }
 
     #[test]
-    fn a_map_that_names_every_crate_and_no_other_path_passes() {
+    fn complete_map_passes() {
         assert!(found("`crates/wire/` and [wire](crates/wire/src/lib.rs), `xtask`.").is_empty());
     }
 
     #[test]
-    fn a_crate_left_out_is_missed() {
-        let what = "the code map does not name crates/wire".to_owned();
-        assert_eq!(found("`crates/wire/src/lib.rs` and `xtask`"), [(1, what)]);
+    fn missing_crate_is_reported() {
+        let message = "the code map does not name crates/wire".to_owned();
+        assert_eq!(
+            found("`crates/wire/src/lib.rs` and `xtask`"),
+            [(1, message)]
+        );
     }
 
     #[test]
-    fn a_path_that_is_gone_is_named_with_its_line() {
-        let what = "crates/gone does not exist".to_owned();
-        assert_eq!(found("`crates/wire`, xtask\n\n`crates/gone`"), [(3, what)]);
+    fn stale_path_is_reported_with_its_line_number() {
+        let message = "crates/gone does not exist".to_owned();
+        assert_eq!(
+            found("`crates/wire`, xtask\n\n`crates/gone`"),
+            [(3, message)]
+        );
     }
 
     #[test]
-    fn the_map_itself_must_be_there() {
+    fn missing_architecture_file_is_reported() {
         assert_eq!(check(&Repository::default()).len(), 1);
     }
 }

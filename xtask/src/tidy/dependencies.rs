@@ -11,7 +11,7 @@ use crate::repository::{Repository, line_starting_with};
 use crate::violation::Violation;
 
 /// Each crate, by directory, with the crates it may depend on.
-const LAW: [(&str, &[&str]); 22] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 22] = [
     ("crates/wire", &[]),
     ("crates/protocol", &["wire"]),
     // The protocol for what it asks of a station's pages.
@@ -70,12 +70,12 @@ const LAW: [(&str, &[&str]); 22] = [
 
 /// What any crate may use in its tests beyond the law: other worlds to run in, and the words of a peer that
 /// means harm.
-const FOR_TESTS: [&str; 5] = ["sim", "chaos", "net", "wire", "skip"];
+const ALLOWED_DEV_DEPENDENCIES: [&str; 5] = ["sim", "chaos", "net", "wire", "skip"];
 
 /// The foreign crates that may be linked into a pure crate: they compute and allocate and do
 /// nothing else (`embedded-io` is traits alone). Procedural macros run in the compiler and need no
 /// entry.
-const PURE_FOREIGN_CRATES: [&str; 11] = [
+const PURE_EXTERNAL_CRATES: [&str; 11] = [
     "bytes",
     "cfg-if",
     "cobs",
@@ -98,7 +98,7 @@ pub(crate) fn check(repository: &Repository, metadata: &Metadata) -> Vec<Violati
         .collect();
     let mut violations: Vec<_> = members
         .iter()
-        .flat_map(|member| obeys_law(member, repository))
+        .flat_map(|member| check_member(member, repository))
         .collect();
     let links = links(metadata);
     for member in &members {
@@ -106,7 +106,7 @@ pub(crate) fn check(repository: &Repository, metadata: &Metadata) -> Vec<Violati
             .iter()
             .any(|name| member.directory == format!("crates/{name}"))
         {
-            violations.extend(links_only_pure(member, &links));
+            violations.extend(check_transitive_purity(member, &links));
         }
     }
     violations
@@ -144,24 +144,25 @@ impl Member {
     }
 }
 
-fn obeys_law(member: &Member, repository: &Repository) -> Vec<Violation> {
+fn check_member(member: &Member, repository: &Repository) -> Vec<Violation> {
     let manifest = format!("{}/Cargo.toml", member.directory);
     let text = repository.text(&manifest).unwrap_or_default();
-    let Some((_, allowed)) = LAW
+    let Some((_, allowed)) = ALLOWED_DEPENDENCIES
         .iter()
         .find(|(directory, _)| *directory == member.directory)
     else {
-        let what = format!("{} has no place in the dependency law", member.directory);
+        let message = format!("{} has no place in the dependency law", member.directory);
         return vec![Violation::new(
             &manifest,
             1,
-            what,
+            message,
             format!("give it one in {}", file!()),
         )];
     };
     let forbidden = member.uses.iter().filter(|(used, kind)| {
         let name = used.strip_prefix("crates/").unwrap_or(used);
-        let for_tests = *kind == DependencyKind::Development && FOR_TESTS.contains(&name);
+        let for_tests =
+            *kind == DependencyKind::Development && ALLOWED_DEV_DEPENDENCIES.contains(&name);
         !allowed.contains(&name) && !for_tests
     });
     forbidden
@@ -169,12 +170,12 @@ fn obeys_law(member: &Member, repository: &Repository) -> Vec<Violation> {
             let crate_name = used
                 .replace("crates/plurix", "plurix")
                 .replace("crates/", "plurix-");
-            let what = format!("{} must not depend on {used}", member.directory);
+            let message = format!("{} must not depend on {used}", member.directory);
             let remedy = "move the code to where the law allows it, or pass the value in";
             Violation::new(
                 &manifest,
                 line_starting_with(text, &crate_name),
-                what,
+                message,
                 remedy,
             )
         })
@@ -209,7 +210,7 @@ fn links(metadata: &Metadata) -> Links {
     links
 }
 
-fn links_only_pure(member: &Member, links: &Links) -> Vec<Violation> {
+fn check_transitive_purity(member: &Member, links: &Links) -> Vec<Violation> {
     let manifest = format!("{}/Cargo.toml", member.directory);
     let mut violations = Vec::new();
     let mut seen = BTreeSet::new();
@@ -220,21 +221,21 @@ fn links_only_pure(member: &Member, links: &Links) -> Vec<Violation> {
             if !seen.insert(used) {
                 continue;
             }
-            let longer = [path.as_slice(), &[used.as_str()]].concat();
-            if used.starts_with("plurix") || PURE_FOREIGN_CRATES.contains(&used.as_str()) {
-                paths.push(longer);
+            let extended = [path.as_slice(), &[used.as_str()]].concat();
+            if used.starts_with("plurix") || PURE_EXTERNAL_CRATES.contains(&used.as_str()) {
+                paths.push(extended);
                 continue;
             }
-            let what = format!(
+            let message = format!(
                 "{} is linked into a pure crate ({})",
                 used,
-                longer.join(" → ")
+                extended.join(" → ")
             );
             let remedy = format!(
                 "remove it, or, if it knows no time, I/O, thread or randomness, list it in {}",
                 file!()
             );
-            violations.push(Violation::new(&manifest, 1, what, remedy));
+            violations.push(Violation::new(&manifest, 1, message, remedy));
         }
     }
     violations
@@ -256,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn the_law_refuses_every_edge_it_does_not_name() {
+    fn unlisted_dependencies_are_rejected() {
         use DependencyKind::{Build, Development, Normal};
         for (directory, used, kind, allowed) in [
             ("crates/protocol", "crates/wire", Normal, true),
@@ -287,7 +288,7 @@ mod tests {
             ("crates/sim", "fuzz", Development, false),
             ("xtask", "crates/wire", Normal, false),
         ] {
-            let found = obeys_law(&member(directory, &[(used, kind)]), &Repository::default());
+            let found = check_member(&member(directory, &[(used, kind)]), &Repository::default());
             assert_eq!(
                 found.is_empty(),
                 allowed,
@@ -299,9 +300,9 @@ mod tests {
     #[test]
     fn a_violation_points_at_the_line_of_the_manifest() {
         let text = "[package]\n\n[dependencies]\nplurix-memory.workspace = true\n";
-        let repository = Repository::of([("crates/protocol/Cargo.toml", text)]);
+        let repository = Repository::from_files([("crates/protocol/Cargo.toml", text)]);
         let uses = [("crates/memory", DependencyKind::Normal)];
-        let found = obeys_law(&member("crates/protocol", &uses), &repository);
+        let found = check_member(&member("crates/protocol", &uses), &repository);
         assert_eq!(
             (found[0].path.as_str(), found[0].line),
             ("crates/protocol/Cargo.toml", 4)
@@ -309,15 +310,15 @@ mod tests {
     }
 
     #[test]
-    fn a_crate_without_a_place_in_the_law_is_refused() {
+    fn unlisted_crate_is_rejected() {
         assert_eq!(
-            obeys_law(&member("crates/new", &[]), &Repository::default()).len(),
+            check_member(&member("crates/new", &[]), &Repository::default()).len(),
             1
         );
     }
 
     #[test]
-    fn an_impure_crate_is_found_however_deep_it_is_linked() {
+    fn transitive_impure_dependency_is_reported() {
         let linked = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect();
         let mut links = Links::from([
             (
@@ -327,13 +328,13 @@ mod tests {
             ("plurix-wire".to_owned(), linked(&["bytes"])),
         ]);
         let protocol = member("crates/protocol", &[]);
-        assert_eq!(links_only_pure(&protocol, &links), []);
+        assert_eq!(check_transitive_purity(&protocol, &links), []);
         links.insert("bytes".to_owned(), linked(&["getrandom"]));
-        let found = links_only_pure(&protocol, &links);
+        let found = check_transitive_purity(&protocol, &links);
         assert_eq!(found.len(), 1);
         assert!(
             found[0]
-                .what
+                .message
                 .contains("plurix-protocol → plurix-wire → bytes → getrandom")
         );
     }

@@ -31,14 +31,14 @@ const LAYERS: [&str; 15] = [
 /// Checks the paths that begin with `crate::`, but for those of unit tests.
 pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
     let mut violations = Vec::new();
-    for (path, text) in repository.below(LIBRARY, ".rs") {
+    for (path, text) in repository.files_under(LIBRARY, ".rs") {
         let name = path[LIBRARY.len()..].trim_end_matches(".rs");
         let name = name.split('/').next().unwrap_or_default();
-        let place = |name: &str| LAYERS.iter().position(|layer| *layer == name);
+        let layer_index = |name: &str| LAYERS.iter().position(|layer| *layer == name);
         if name == "lib" || path.contains("/tests/") {
             continue;
         }
-        let Some(own) = place(name) else {
+        let Some(own_layer) = layer_index(name) else {
             let remedy = format!("give it a place in {}", file!());
             violations.push(Violation::new(path, 1, "no layer of the library", remedy));
             continue;
@@ -50,10 +50,10 @@ pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
                 return;
             }
             for used in next_segments(after) {
-                if place(&used).is_some_and(|used| used > own) {
-                    let what = format!("{name} uses {used}, which is a layer above it");
+                if layer_index(&used).is_some_and(|used| used > own_layer) {
+                    let message = format!("{name} uses {used}, which is a layer above it");
                     let remedy = "move what is used below, or what uses it above";
-                    violations.push(Violation::new(path, line, what, remedy));
+                    violations.push(Violation::new(path, line, message, remedy));
                 }
             }
         });
@@ -80,7 +80,7 @@ mod tests {
             ("new.rs", "", &[1]),
         ] {
             let path = format!("{LIBRARY}{path}");
-            let found = check(&Repository::of([(&path, text)]));
+            let found = check(&Repository::from_files([(&path, text)]));
             let found: Vec<_> = found.iter().map(|found| found.line).collect();
             assert_eq!(found, lines, "{path}: {text}");
         }

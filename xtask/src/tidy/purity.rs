@@ -39,21 +39,21 @@ const IMPURE_MACROS: [&str; 5] = ["dbg", "eprint", "eprintln", "print", "println
 
 /// What one file may mention all the same. The planted bug of a test is the thread's, so that tests
 /// can run side by side; no other build has it.
-const EXCEPTIONS: [(&str, &str); 1] = [("crates/wire/src/canary.rs", "thread_local")];
+const EXCEPTIONS: [(&str, &str); 1] = [("crates/wire/src/mutant.rs", "thread_local")];
 
 /// The crates that a seed must repeat exactly, though some of them touch files: clippy keeps clocks
 /// and chance out of them, by a list that only a clippy.toml of their own can hold.
-const SEEDED_CRATES: [&str; 3] = ["protocol", "store", "sim"];
+const DETERMINISTIC_CRATES: [&str; 3] = ["protocol", "store", "sim"];
 
 /// Checks every source file of the pure crates, their tests included, and that clippy watches the
 /// seeded ones.
 pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
-    let mut violations: Vec<_> = SEEDED_CRATES
+    let mut violations: Vec<_> = DETERMINISTIC_CRATES
         .iter()
-        .filter_map(|name| clippy_watches(repository, name))
+        .filter_map(|name| check_clippy_config(repository, name))
         .collect();
     for name in PURE_CRATES {
-        for (path, text) in repository.below(&format!("crates/{name}/"), ".rs") {
+        for (path, text) in repository.files_under(&format!("crates/{name}/"), ".rs") {
             match text.parse::<TokenStream>() {
                 Ok(tokens) => violations.extend(check_file(path, tokens)),
                 Err(error) => violations.push(Violation::new(
@@ -68,15 +68,15 @@ pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
     violations
 }
 
-fn clippy_watches(repository: &Repository, name: &str) -> Option<Violation> {
+fn check_clippy_config(repository: &Repository, name: &str) -> Option<Violation> {
     let path = format!("crates/{name}/clippy.toml");
     let text = repository.text(&path).unwrap_or_default();
-    let watches = ["Instant::now", "HashMap"]
+    let is_configured = ["Instant::now", "HashMap"]
         .iter()
-        .all(|guarded| text.contains(guarded));
-    (!watches).then(|| {
-        let what = "clippy is not told to keep clocks and random order out of this crate";
-        Violation::new(&path, 1, what, "link it to crates/protocol/clippy.toml")
+        .all(|banned| text.contains(banned));
+    (!is_configured).then(|| {
+        let message = "clippy is not told to keep clocks and random order out of this crate";
+        Violation::new(&path, 1, message, "link it to crates/protocol/clippy.toml")
     })
 }
 
@@ -84,10 +84,10 @@ fn check_file(path: &str, tokens: TokenStream) -> Vec<Violation> {
     let mut violations = Vec::new();
     walk(tokens, &mut |line, name, after| {
         if !EXCEPTIONS.contains(&(path, name))
-            && let Some(what) = impurity(name, after)
+            && let Some(message) = impurity(name, after)
         {
             let remedy = "pass the value in, or use an ordered or seeded type";
-            violations.push(Violation::new(path, line, what, remedy));
+            violations.push(Violation::new(path, line, message, remedy));
         }
     });
     violations
@@ -127,7 +127,7 @@ mod tests {
     const LINTS: &str = include_str!("../../../crates/protocol/clippy.toml");
 
     fn lines(path: &str, source: &str) -> Vec<usize> {
-        let repository = Repository::of([
+        let repository = Repository::from_files([
             (path, source),
             ("crates/protocol/clippy.toml", LINTS),
             ("crates/store/clippy.toml", LINTS),
@@ -137,9 +137,9 @@ mod tests {
     }
 
     #[test]
-    fn a_seeded_crate_that_clippy_does_not_watch_is_named() {
+    fn missing_determinism_lints_are_reported() {
         let lax = "allow-unwrap-in-tests = true";
-        let repository = Repository::of([
+        let repository = Repository::from_files([
             ("crates/protocol/clippy.toml", LINTS),
             ("crates/store/clippy.toml", lax),
         ]);
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_reaches_outside_is_found_on_its_line() {
+    fn impure_code_is_reported_with_its_line_number() {
         for bad in [
             "use std::time::Instant;",
             "use std::time::Duration;",
@@ -187,12 +187,12 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_not_rust_is_refused_rather_than_passed_over() {
+    fn unparsable_file_is_reported() {
         assert_eq!(lines("crates/wire/src/a.rs", "fn f() {").len(), 1);
     }
 
     #[test]
-    fn comments_strings_and_pure_modules_are_let_pass() {
+    fn comments_strings_and_pure_modules_are_allowed() {
         let source = r#"//! No std::time::Instant here.
             use std::{collections::BTreeMap, fmt, mem};
             use rustc_hash::FxHashMap;
@@ -203,16 +203,16 @@ mod tests {
     }
 
     #[test]
-    fn other_crates_may_reach_outside() {
+    fn other_crates_may_do_io() {
         assert!(lines("crates/plurix/src/a.rs", "use std::net::TcpStream;").is_empty());
     }
 
     #[test]
     fn an_exception_holds_for_one_name_in_one_file() {
         let source = "thread_local! { static A: u8 = 0; }";
-        assert!(lines("crates/wire/src/canary.rs", source).is_empty());
+        assert!(lines("crates/wire/src/mutant.rs", source).is_empty());
         assert_eq!(lines("crates/wire/src/ids.rs", source), [1]);
-        assert_eq!(lines("crates/wire/src/canary.rs", "use std::fs;"), [1]);
+        assert_eq!(lines("crates/wire/src/mutant.rs", "use std::fs;"), [1]);
     }
 
     #[test]

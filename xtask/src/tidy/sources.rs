@@ -8,16 +8,16 @@ use crate::repository::Repository;
 use crate::violation::Violation;
 
 /// The longest source file, in lines.
-const LINES_MAX: usize = 600;
+const MAX_LINES: usize = 600;
 
 /// The only crates that may hold unsafe code: a station's memory, and what C programs call.
-const UNSAFE_HOMES: [&str; 2] = ["crates/memory/", "crates/capi/"];
+const UNSAFE_CRATES: [&str; 2] = ["crates/memory/", "crates/capi/"];
 
 /// What the store may name of plurix-memory: its mapped file, and how that fails.
 const STORE_USES_OF_MEMORY: [&str; 2] = ["MappedFile", "Error"];
 
 /// Words that promise later work. Split, so that this file does not break its own rule.
-const PROMISES: [&str; 2] = [concat!("TO", "DO"), concat!("FIX", "ME")];
+const TASK_MARKERS: [&str; 2] = [concat!("TO", "DO"), concat!("FIX", "ME")];
 
 /// Where promises are looked for, besides Rust sources.
 const OTHER_SOURCES: [&str; 4] = [".md", ".toml", ".ci/run", ".sh"];
@@ -27,82 +27,89 @@ pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (path, text) in repository.files() {
         if path.ends_with(".rs") {
-            violations.extend(says_why(path, text));
-            violations.extend(is_short(path, text));
-            violations.extend(uses_memory(path, text.parse().unwrap_or_default()));
+            violations.extend(check_module_doc(path, text));
+            violations.extend(check_length(path, text));
+            violations.extend(check_unsafe_and_memory_use(
+                path,
+                text.parse().unwrap_or_default(),
+            ));
         }
-        if path.ends_with(".rs") || OTHER_SOURCES.iter().any(|end| path.ends_with(end)) {
-            violations.extend(promises(path, text));
+        if path.ends_with(".rs") || OTHER_SOURCES.iter().any(|suffix| path.ends_with(suffix)) {
+            violations.extend(check_task_markers(path, text));
         }
     }
     violations
 }
 
-fn says_why(path: &str, text: &str) -> Option<Violation> {
+fn check_module_doc(path: &str, text: &str) -> Option<Violation> {
     let first = text.lines().next().unwrap_or_default();
-    let says = first
+    let has_doc = first
         .strip_prefix("//!")
-        .is_some_and(|why| !why.trim().is_empty());
-    (!says).then(|| {
-        let what = "the first line is not a `//!` comment";
+        .is_some_and(|doc| !doc.trim().is_empty());
+    (!has_doc).then(|| {
+        let message = "the first line is not a `//!` comment";
         Violation::new(
             path,
             1,
-            what,
+            message,
             "begin with a sentence on why the file exists",
         )
     })
 }
 
-fn is_short(path: &str, text: &str) -> Option<Violation> {
+fn check_length(path: &str, text: &str) -> Option<Violation> {
     let lines = text.lines().count();
-    (path.contains("src/") && lines > LINES_MAX).then(|| {
-        let what = format!("{lines} lines, more than {LINES_MAX}");
+    (path.contains("src/") && lines > MAX_LINES).then(|| {
+        let message = format!("{lines} lines, more than {MAX_LINES}");
         Violation::new(
             path,
-            LINES_MAX + 1,
-            what,
+            MAX_LINES + 1,
+            message,
             "look for the seam and split the file there",
         )
     })
 }
 
 /// Unsafe code outside its home, and what the store does with that crate beyond mapped files.
-fn uses_memory(path: &str, tokens: TokenStream) -> Vec<Violation> {
+fn check_unsafe_and_memory_use(path: &str, tokens: TokenStream) -> Vec<Violation> {
     let mut violations = Vec::new();
     walk(tokens, &mut |line, name, after| {
-        if name == "unsafe" && !UNSAFE_HOMES.iter().any(|home| path.starts_with(home)) {
-            let what = format!("unsafe code outside {}", UNSAFE_HOMES.join(" and "));
+        if name == "unsafe"
+            && !UNSAFE_CRATES
+                .iter()
+                .any(|directory| path.starts_with(directory))
+        {
+            let message = format!("unsafe code outside {}", UNSAFE_CRATES.join(" and "));
             let remedy = "give plurix-memory a safe function that does it";
-            violations.push(Violation::new(path, line, what, remedy));
+            violations.push(Violation::new(path, line, message, remedy));
         }
         if name == "plurix_memory" && path.starts_with("crates/store/") {
             let used = next_segments(after);
             let is_allowed = |name: &String| STORE_USES_OF_MEMORY.contains(&name.as_str());
             if used.is_empty() || !used.iter().all(is_allowed) {
-                let what = "the store uses plurix-memory for more than mapped files";
+                let message = "the store uses plurix-memory for more than mapped files";
                 let allowed = STORE_USES_OF_MEMORY.join(" and ");
                 let remedy = format!("name nothing of it but {allowed}");
-                violations.push(Violation::new(path, line, what, remedy));
+                violations.push(Violation::new(path, line, message, remedy));
             }
         }
     });
     violations
 }
 
-fn promises(path: &str, text: &str) -> Vec<Violation> {
+fn check_task_markers(path: &str, text: &str) -> Vec<Violation> {
     let numbered = text.lines().enumerate();
     numbered
         .filter(|(_, line)| {
             let mut words = line.split(|c: char| !c.is_alphanumeric() && c != '_');
-            words.any(|word| PROMISES.contains(&word)) && !names_an_issue(line)
+            words.any(|word| TASK_MARKERS.contains(&word)) && !names_an_issue(line)
         })
         .map(|(index, _)| {
-            let what = "work is left for later without an issue";
+            let message = "work is left for later without an issue";
             Violation::new(
                 path,
                 index + 1,
-                what,
+                message,
                 "do it now, or name the issue as `#N`",
             )
         })
@@ -120,14 +127,14 @@ mod tests {
     use super::*;
 
     fn lines(path: &str, text: &str) -> Vec<usize> {
-        check(&Repository::of([(path, text)]))
+        check(&Repository::from_files([(path, text)]))
             .iter()
             .map(|found| found.line)
             .collect()
     }
 
     #[test]
-    fn a_file_must_say_why_it_exists() {
+    fn file_must_start_with_a_module_doc() {
         for bad in [
             "",
             "use a;\n",
@@ -143,16 +150,16 @@ mod tests {
 
     #[test]
     fn a_file_of_601_lines_is_too_long() {
-        let longest = format!("//! Why.\n{}", "\n".repeat(LINES_MAX - 1));
+        let longest = format!("//! Why.\n{}", "\n".repeat(MAX_LINES - 1));
         assert!(lines("crates/plurix/src/a.rs", &longest).is_empty());
         assert_eq!(
             lines("crates/plurix/src/a.rs", &(longest.clone() + "\n")),
-            [LINES_MAX + 1]
+            [MAX_LINES + 1]
         );
     }
 
     #[test]
-    fn unsafe_code_has_one_home() {
+    fn unsafe_code_is_restricted_to_listed_crates() {
         let source =
             "//! No unsafe here.\n\nfn f() { unsafe { g(\"unsafe\") } }\nunsafe impl A {}\n";
         assert_eq!(lines("crates/plurix/src/a.rs", source), [3, 4]);
@@ -160,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn the_store_sees_only_the_mapped_file() {
+    fn store_may_use_only_mapped_files() {
         let path = "crates/store/src/a.rs";
         assert!(
             lines(
@@ -184,14 +191,14 @@ mod tests {
     }
 
     #[test]
-    fn a_promise_names_its_issue() {
-        for promise in PROMISES {
-            let bare = format!("//! Why.\n// {promise}: later\n");
-            let named = format!("//! Why.\n// {promise}(#12): later\n");
+    fn task_marker_must_reference_an_issue() {
+        for marker in TASK_MARKERS {
+            let bare = format!("//! Why.\n// {marker}: later\n");
+            let named = format!("//! Why.\n// {marker}(#12): later\n");
             assert_eq!(lines("crates/plurix/src/a.rs", &bare), [2]);
             assert!(lines("crates/plurix/src/a.rs", &named).is_empty());
-            assert_eq!(lines("docs/guide.md", &format!("{promise} # later")), [1]);
-            assert!(lines("crates/plurix/src/a.rs", &format!("//! {promise}S")).is_empty());
+            assert_eq!(lines("docs/guide.md", &format!("{marker} # later")), [1]);
+            assert!(lines("crates/plurix/src/a.rs", &format!("//! {marker}S")).is_empty());
         }
     }
 }

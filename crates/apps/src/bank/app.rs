@@ -15,16 +15,16 @@
 
 use std::time::{Duration, Instant};
 
-use plurix::activity::{Activity, Done, Work};
+use plurix::task::{Done, Task, TaskContext};
 use plurix::{Ptr, Result, Station, Transaction, plain};
 use zerocopy::IntoBytes;
 
 use super::{Bank, BankOptions};
 use crate::app::{App, AppError, Progress, Report};
-use crate::run::{self, Fingerprint, Run};
+use crate::run_record::{self, Fingerprint, RunRecord};
 
 /// A teller audits before every so many transfers.
-const AUDIT_PERIOD: u64 = 1000;
+const AUDIT_INTERVAL: u64 = 1000;
 
 /// Options of the bank.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
@@ -67,7 +67,7 @@ impl Default for Options {
 }
 
 /// Transfers that each teller makes if nothing was said of it.
-const TRANSFERS: u64 = 50_000;
+const DEFAULT_TRANSFERS: u64 = 50_000;
 
 fn parse_seconds(text: &str) -> Result<Duration, String> {
     let seconds = text.parse().ok().map(Duration::try_from_secs_f64);
@@ -79,31 +79,31 @@ fn parse_seconds(text: &str) -> Result<Duration, String> {
 
 /// When the tellers stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Hours {
+enum StopAfter {
     /// After so many transfers each.
     Transfers(u64),
     /// After this time.
-    Time(Duration),
+    Elapsed(Duration),
 }
 
 /// The bank as an application.
 #[derive(Debug)]
-pub struct BankRun {
+pub struct BankApp {
     bank: Bank,
-    tellers: u64,
-    hours: Hours,
+    clients: u64,
+    stop_after: StopAfter,
     /// When this coordinator first found the bank set up.
-    opened: Option<Instant>,
+    started: Option<Instant>,
     /// Audits by the coordinator, and how many found another sum than the bank's.
     audits: u64,
-    wrong_audits: u64,
+    failed_audits: u64,
 }
 
 /// What the heap holds of a run.
 #[plain]
-struct Books {
+struct Ledger {
     fingerprint: Fingerprint,
-    rules: BankOptions,
+    options: BankOptions,
     /// Transfers that each teller makes at most.
     transfers: u64,
     /// 1 if the bank closes by the clock; otherwise nobody reads `closed`.
@@ -111,12 +111,12 @@ struct Books {
     /// 1 once it is closed.
     closed: Ptr<u64>,
     accounts: Ptr<[Account]>,
-    tellers: Ptr<[Teller]>,
+    clients: Ptr<[ClientState]>,
     /// 1 once the accounts are filled and the tellers' activities spawned.
     is_open: u64,
 }
 
-impl Run for Books {
+impl RunRecord for Ledger {
     const NAME: &'static str = "bank";
 
     fn fingerprint(&self) -> Fingerprint {
@@ -136,11 +136,11 @@ struct Account {
 #[plain]
 #[derive(Default)]
 #[repr(C, align(64))]
-struct Teller {
+struct ClientState {
     /// Transfers made or refused, which is the step that comes next.
-    step: u64,
+    sequence: u64,
     /// Transfers refused because the account held too little.
-    refused: u64,
+    rejected: u64,
     audits: u64,
     /// Attempts that others' commits made vain. A teller that dies takes its last few with it.
     restarts: u64,
@@ -151,58 +151,58 @@ struct Teller {
 
 /// Enables a station to run tellers.
 pub fn register(station: &mut Station) {
-    station.register::<Serve>();
+    station.register::<ClientTask>();
 }
 
 /// The activity of one teller.
-struct Serve;
+struct ClientTask;
 
 #[plain]
-struct Desk {
-    books: Ptr<Books>,
+struct ClientArgs {
+    ledger: Ptr<Ledger>,
     number: u64,
 }
 
-impl Activity for Serve {
+impl Task for ClientTask {
     const NAME: &'static str = "bank.teller";
-    type Argument = Desk;
+    type Argument = ClientArgs;
     type Output = ();
     // It goes on from where its predecessor died.
-    const DEATHS_MAX: u16 = 1000;
+    const STATION_FAILURES_MAX: u16 = 1000;
 
-    fn run(mut work: Work<'_, Self>, desk: Desk) -> Result<Done<Self>> {
-        let (books, bank, teller) = work.transaction(|tx| {
-            let books = *tx.get(desk.books)?;
-            let bank = Bank::new(books.rules).map_err(|error| tx.abort(error))?;
+    fn run(mut work: TaskContext<'_, Self>, args: ClientArgs) -> Result<Done<Self>> {
+        let (ledger, bank, client) = work.transaction(|tx| {
+            let ledger = *tx.get(args.ledger)?;
+            let bank = Bank::new(ledger.options).map_err(|error| tx.abort(error))?;
             Ok((
-                books,
+                ledger,
                 bank,
-                run::element(books.tellers, desk.number as usize)?,
+                run_record::element(ledger.clients, args.number as usize)?,
             ))
         })?;
-        let (mut step, mut audits) = (work.transaction(|tx| Ok(tx.get(teller)?.step))?, 0);
+        let (mut sequence, mut audits) = (work.transaction(|tx| Ok(tx.get(client)?.sequence))?, 0);
         let mut restarts = 0;
-        while step < books.transfers {
-            if step.is_multiple_of(AUDIT_PERIOD) {
-                work.transaction(|tx| audit(tx, &books, &bank))?;
+        while sequence < ledger.transfers {
+            if sequence.is_multiple_of(AUDIT_INTERVAL) {
+                work.transaction(|tx| audit(tx, &ledger, &bank))?;
                 audits += 1;
             }
             let mut attempts = 0;
             let next = work.transaction(|tx| {
                 attempts += 1;
-                let own = tx.get_mut(teller)?;
-                (own.audits, own.restarts) = (own.audits + audits, own.restarts + restarts);
-                transfer(tx, &books, &bank, desk.number)
+                let state = tx.get_mut(client)?;
+                (state.audits, state.restarts) = (state.audits + audits, state.restarts + restarts);
+                transfer(tx, &ledger, &bank, args.number)
             })?;
             (audits, restarts) = (0, attempts - 1);
             match next {
-                Some(next) => step = next,
+                Some(next) => sequence = next,
                 None => break,
             }
         }
         work.complete(|tx| {
-            let own = tx.get_mut(teller)?;
-            (own.restarts, own.is_done) = (own.restarts + restarts, 1);
+            let state = tx.get_mut(client)?;
+            (state.restarts, state.is_done) = (state.restarts + restarts, 1);
             Ok(())
         })
     }
@@ -212,36 +212,36 @@ impl Activity for Serve {
 /// the bank is closed.
 fn transfer(
     tx: &mut Transaction<'_>,
-    books: &Books,
+    ledger: &Ledger,
     bank: &Bank,
     number: u64,
 ) -> Result<Option<u64>> {
-    if books.is_timed != 0 && *tx.get(books.closed)? != 0 {
+    if ledger.is_timed != 0 && *tx.get(ledger.closed)? != 0 {
         return Ok(None);
     }
-    let teller = run::element(books.tellers, number as usize)?;
-    let step = tx.get(teller)?.step;
-    if step == books.transfers {
-        return Ok(Some(step));
+    let client = run_record::element(ledger.clients, number as usize)?;
+    let sequence = tx.get(client)?.sequence;
+    if sequence == ledger.transfers {
+        return Ok(Some(sequence));
     }
-    let transfer = bank.transfer(number, step);
+    let transfer = bank.transfer(number, sequence);
     let [from, to] = tx.get_many_mut([
-        run::element(books.accounts, transfer.from as usize)?,
-        run::element(books.accounts, transfer.to as usize)?,
+        run_record::element(ledger.accounts, transfer.from as usize)?,
+        run_record::element(ledger.accounts, transfer.to as usize)?,
     ])?;
-    let moved = transfer.apply(from.balance, to.balance);
-    if let Some((from_after, to_after)) = moved {
+    let balances = transfer.apply(from.balance, to.balance);
+    if let Some((from_after, to_after)) = balances {
         (from.balance, to.balance) = (from_after, to_after);
     }
-    let teller = tx.get_mut(teller)?;
-    teller.refused += u64::from(moved.is_none());
-    teller.step += 1;
-    Ok(Some(teller.step))
+    let client = tx.get_mut(client)?;
+    client.rejected += u64::from(balances.is_none());
+    client.sequence += 1;
+    Ok(Some(client.sequence))
 }
 
 /// Adds up all accounts, at one snapshot.
-fn sum(tx: &Transaction<'_>, books: &Books) -> Result<u128> {
-    let accounts = tx.get(books.accounts)?;
+fn sum(tx: &Transaction<'_>, ledger: &Ledger) -> Result<u128> {
+    let accounts = tx.get(ledger.accounts)?;
     Ok(accounts
         .iter()
         .map(|account| u128::from(account.balance))
@@ -249,20 +249,20 @@ fn sum(tx: &Transaction<'_>, books: &Books) -> Result<u128> {
 }
 
 /// Checks that the accounts hold what the bank began with.
-fn audit(tx: &Transaction<'_>, books: &Books, bank: &Bank) -> Result<()> {
-    let (found, total) = (sum(tx, books)?, bank.total());
-    if found == u128::from(total) {
+fn audit(tx: &Transaction<'_>, ledger: &Ledger, bank: &Bank) -> Result<()> {
+    let (actual, total) = (sum(tx, ledger)?, bank.total());
+    if actual == u128::from(total) {
         return Ok(());
     }
     Err(tx.abort(format!(
-        "an audit found {found} in the accounts, the bank has {total}"
+        "an audit found {actual} in the accounts, the bank has {total}"
     )))
 }
 
 /// Closes the heap's bank, if it is open for a time, before that is over.
 pub fn close(station: &mut Station) -> Result<()> {
     station.transaction(|tx| {
-        let closed = run::find::<Books>(tx)?.closed;
+        let closed = run_record::find::<Ledger>(tx)?.closed;
         if *tx.get(closed)? == 0 {
             tx.set(closed, 1)?;
         }
@@ -270,55 +270,59 @@ pub fn close(station: &mut Station) -> Result<()> {
     })
 }
 
-impl BankRun {
+impl BankApp {
     /// Checks that there can be such a bank.
     pub fn new(options: Options) -> Result<Self, AppError> {
         let Options {
             accounts,
-            tellers,
+            tellers: clients,
             transfers,
             seconds,
             amount_max,
         } = options;
-        let rules = BankOptions {
+        let params = BankOptions {
             accounts,
-            amount_max,
+            max_amount: amount_max,
             ..BankOptions::default()
         };
         Ok(Self {
-            bank: Bank::new(rules)?,
-            tellers,
-            hours: match seconds {
-                Some(time) => Hours::Time(time),
-                None => Hours::Transfers(transfers.unwrap_or(TRANSFERS)),
+            bank: Bank::new(params)?,
+            clients,
+            stop_after: match seconds {
+                Some(time) => StopAfter::Elapsed(time),
+                None => StopAfter::Transfers(transfers.unwrap_or(DEFAULT_TRANSFERS)),
             },
-            opened: None,
+            started: None,
             audits: 0,
-            wrong_audits: 0,
+            failed_audits: 0,
         })
     }
 
     fn fingerprint(&self) -> Fingerprint {
-        let counts = [self.tellers, self.transfers_max(), self.is_timed()];
-        run::fingerprint([self.bank.options().as_bytes(), counts.as_bytes()])
+        let counts = [self.clients, self.max_transfers(), self.is_timed()];
+        run_record::fingerprint([self.bank.options().as_bytes(), counts.as_bytes()])
     }
 
     /// Of each teller.
-    fn transfers_max(&self) -> u64 {
-        match self.hours {
-            Hours::Transfers(count) => count,
-            Hours::Time(_) => u64::MAX,
+    fn max_transfers(&self) -> u64 {
+        match self.stop_after {
+            StopAfter::Transfers(count) => count,
+            StopAfter::Elapsed(_) => u64::MAX,
         }
     }
 
     /// As the heap says it. How long the bank is open is no part of what it is.
     fn is_timed(&self) -> u64 {
-        u64::from(matches!(self.hours, Hours::Time(_)))
+        u64::from(matches!(self.stop_after, StopAfter::Elapsed(_)))
     }
 
     /// Closes the bank when its time is over.
-    fn close_in_time(&mut self, station: &mut Station, open: Duration) -> Result<(), AppError> {
-        if self.opened.get_or_insert_with(Instant::now).elapsed() < open {
+    fn close_if_expired(
+        &mut self,
+        station: &mut Station,
+        duration: Duration,
+    ) -> Result<(), AppError> {
+        if self.started.get_or_insert_with(Instant::now).elapsed() < duration {
             return Ok(());
         }
         Ok(close(station)?)
@@ -326,13 +330,19 @@ impl BankRun {
 
     /// How far a bank is that has made `done` transfers, in the unit that it ends by.
     fn progress_at(&self, done: u64, is_done: bool) -> Progress {
-        let (done, total, unit) = match self.hours {
-            Hours::Transfers(count) => (done, self.tellers.saturating_mul(count), "transfers"),
-            Hours::Time(open) => {
-                let total = open.as_secs_f64().ceil() as u64;
-                let since = self.opened.map_or(0, |opened| opened.elapsed().as_secs());
+        let (done, total, unit) = match self.stop_after {
+            StopAfter::Transfers(count) => (done, self.clients.saturating_mul(count), "transfers"),
+            StopAfter::Elapsed(duration) => {
+                let total = duration.as_secs_f64().ceil() as u64;
+                let elapsed = self
+                    .started
+                    .map_or(0, |started| started.elapsed().as_secs());
                 // Tellers that are still at their last transfer keep it from being finished.
-                let done = if is_done { total } else { since.min(total - 1) };
+                let done = if is_done {
+                    total
+                } else {
+                    elapsed.min(total - 1)
+                };
                 (done, total, "seconds")
             }
         };
@@ -340,88 +350,88 @@ impl BankRun {
     }
 
     /// Notes what an audit by the coordinator found.
-    fn note(&mut self, sum: u128) {
+    fn record_audit(&mut self, sum: u128) {
         self.audits += 1;
-        self.wrong_audits += u64::from(sum != u128::from(self.bank.total()));
+        self.failed_audits += u64::from(sum != u128::from(self.bank.total()));
     }
 }
 
-impl App for BankRun {
+impl App for BankApp {
     fn root(&self) -> &'static str {
-        Books::NAME
+        Ledger::NAME
     }
 
     fn setup(&mut self, station: &mut Station) -> Result<(), AppError> {
-        let (rules, fingerprint) = (*self.bank.options(), self.fingerprint());
-        let (ptr, books) = run::open(station, fingerprint, |tx| {
-            Ok(Books {
+        let (params, fingerprint) = (*self.bank.options(), self.fingerprint());
+        let (ptr, ledger) = run_record::open(station, fingerprint, |tx| {
+            Ok(Ledger {
                 fingerprint,
-                rules,
-                transfers: self.transfers_max(),
+                options: params,
+                transfers: self.max_transfers(),
                 is_timed: self.is_timed(),
                 closed: tx.alloc(0)?,
-                accounts: tx.alloc_slice(rules.accounts as usize)?,
-                tellers: tx.alloc_slice(self.tellers as usize)?,
+                accounts: tx.alloc_slice(params.accounts as usize)?,
+                clients: tx.alloc_slice(self.clients as usize)?,
                 is_open: 0,
             })
         })?;
-        if books.is_open != 0 {
+        if ledger.is_open != 0 {
             return Ok(());
         }
         let account = Account {
-            balance: rules.initial_balance,
+            balance: params.initial_balance,
             reserved: [0; 7],
         };
-        run::fill(
+        run_record::fill(
             station,
-            books.accounts,
-            &vec![account; rules.accounts as usize],
+            ledger.accounts,
+            &vec![account; params.accounts as usize],
         )?;
-        Ok(station.transaction(|tx| open_desks(tx, ptr, self.tellers))?)
+        Ok(station.transaction(|tx| spawn_clients(tx, ptr, self.clients))?)
     }
 
     fn progress(&mut self, station: &mut Station) -> Result<Progress, AppError> {
-        run::check_failures(station)?;
-        if let Hours::Time(open) = self.hours {
-            self.close_in_time(station, open)?;
+        run_record::check_failures(station)?;
+        if let StopAfter::Elapsed(duration) = self.stop_after {
+            self.close_if_expired(station, duration)?;
         }
         let (done, is_done, sum) = station.transaction(|tx| {
-            let books = run::find::<Books>(tx)?;
-            let tellers = tx.get(books.tellers)?;
-            let done = tellers.iter().map(|teller| teller.step).sum();
-            let is_done = tellers.iter().all(|teller| teller.is_done != 0);
-            Ok((done, is_done, sum(tx, &books)?))
+            let ledger = run_record::find::<Ledger>(tx)?;
+            let clients = tx.get(ledger.clients)?;
+            let done = clients.iter().map(|client| client.sequence).sum();
+            let is_done = clients.iter().all(|client| client.is_done != 0);
+            Ok((done, is_done, sum(tx, &ledger)?))
         })?;
-        self.note(sum);
+        self.record_audit(sum);
         Ok(self.progress_at(done, is_done))
     }
 
     fn finish(&mut self, station: &mut Station) -> Result<Report, AppError> {
         station.latest()?;
-        let (tellers, sum) = station.transaction(|tx| {
-            let books = run::find::<Books>(tx)?;
-            Ok((tx.get(books.tellers)?.to_vec(), sum(tx, &books)?))
+        let (clients, sum) = station.transaction(|tx| {
+            let ledger = run_record::find::<Ledger>(tx)?;
+            Ok((tx.get(ledger.clients)?.to_vec(), sum(tx, &ledger)?))
         })?;
-        self.note(sum);
-        let total = |count: fn(&Teller) -> u64| tellers.iter().map(count).sum::<u64>();
-        let transfers = total(|teller| teller.step);
-        let (is_complete, expected) = match self.hours {
-            Hours::Transfers(_) => {
+        self.record_audit(sum);
+        let total = |count: fn(&ClientState) -> u64| clients.iter().map(count).sum::<u64>();
+        let transfers = total(|client| client.sequence);
+        let (is_complete, expected) = match self.stop_after {
+            StopAfter::Transfers(_) => {
                 let expected = self.progress_at(transfers, true).total;
                 (transfers == expected, Some(expected))
             }
-            Hours::Time(_) => (tellers.iter().all(|teller| teller.is_done != 0), None),
+            StopAfter::Elapsed(_) => (clients.iter().all(|client| client.is_done != 0), None),
         };
-        let report = Report::new(self.wrong_audits == 0 && is_complete);
+        let report = Report::new(self.failed_audits == 0 && is_complete);
         let report = report.with("transfers", transfers);
         let report = match expected {
             Some(expected) => report.with("expected transfers", expected),
             None => report,
         };
         Ok(report
-            .with("refused transfers", total(|teller| teller.refused))
-            .with("conflicts", total(|teller| teller.restarts))
-            .with("audits", self.audits + total(|teller| teller.audits))
+            .with("refused transfers", total(|client| client.rejected))
+            .with("conflicts", total(|client| client.restarts))
+            .with("audits", self.audits + total(|client| client.audits))
             .with("accounts", self.bank.options().accounts)
             .with("sum", u64::try_from(sum).unwrap_or(u64::MAX))
             .with("expected sum", self.bank.total()))
@@ -429,13 +439,13 @@ impl App for BankRun {
 }
 
 /// Spawns the tellers, unless that was done.
-fn open_desks(tx: &mut Transaction<'_>, books: Ptr<Books>, tellers: u64) -> Result<()> {
-    if tx.get(books)?.is_open != 0 {
+fn spawn_clients(tx: &mut Transaction<'_>, ledger: Ptr<Ledger>, clients: u64) -> Result<()> {
+    if tx.get(ledger)?.is_open != 0 {
         return Ok(());
     }
-    for number in 0..tellers {
-        tx.spawn::<Serve>(Desk { books, number })?;
+    for number in 0..clients {
+        tx.spawn::<ClientTask>(ClientArgs { ledger, number })?;
     }
-    tx.get_mut(books)?.is_open = 1;
+    tx.get_mut(ledger)?.is_open = 1;
     Ok(())
 }

@@ -6,16 +6,16 @@
 //! step, which lives in the heap and moves with the same transaction as the money. At any commit,
 //! the balances sum to what the bank began with, and none is ever overdrawn.
 //!
-//! The rules are here; [`BankRun`] plays them on the shared heap.
+//! The rules are here; [`BankApp`] plays them on the shared heap.
 
 mod app;
 mod splitmix;
 
 use plurix::plain;
 
-use crate::app::BadOption;
+use crate::app::InvalidOption;
 
-pub use app::{BankRun, Options, close, register};
+pub use app::{BankApp, Options, close, register};
 pub use splitmix::SplitMix64;
 
 /// What a bank is made of.
@@ -27,7 +27,7 @@ pub struct BankOptions {
     /// What each account holds in the beginning.
     pub initial_balance: u64,
     /// The largest amount of one transfer, at least 1.
-    pub amount_max: u64,
+    pub max_amount: u64,
     /// Chooses the transfers.
     pub seed: u64,
 }
@@ -37,7 +37,7 @@ impl Default for BankOptions {
         Self {
             accounts: 1000,
             initial_balance: 1000,
-            amount_max: 100,
+            max_amount: 100,
             seed: 1,
         }
     }
@@ -60,10 +60,10 @@ pub struct Bank(BankOptions);
 
 impl Bank {
     /// Checks `options`.
-    pub fn new(options: BankOptions) -> Result<Self, BadOption> {
+    pub fn new(options: BankOptions) -> Result<Self, InvalidOption> {
         let (accounts, balance) = (options.accounts, options.initial_balance);
-        BadOption::check("--accounts", accounts, 2..=u64::MAX / balance.max(1))?;
-        BadOption::check("--amount-max", options.amount_max, 1..=u64::MAX)?;
+        InvalidOption::check_range("--accounts", accounts, 2..=u64::MAX / balance.max(1))?;
+        InvalidOption::check_range("--amount-max", options.max_amount, 1..=u64::MAX)?;
         Ok(Self(options))
     }
 
@@ -79,20 +79,20 @@ impl Bank {
         self.0.accounts * self.0.initial_balance
     }
 
-    /// The transfer that `teller` makes at its `step`, independent of all others.
+    /// The transfer that `client` makes at its `step`, independent of all others.
     #[must_use]
-    pub fn transfer(&self, teller: u64, step: u64) -> Transfer {
+    pub fn transfer(&self, client: u64, sequence: u64) -> Transfer {
         let mut generator = SplitMix64::new(self.0.seed);
-        for word in [teller, step] {
-            generator = SplitMix64::new(generator.draw() ^ word);
+        for word in [client, sequence] {
+            generator = SplitMix64::new(generator.next_u64() ^ word);
         }
-        let from = generator.below(self.0.accounts);
-        let distance = 1 + generator.below(self.0.accounts - 1);
+        let from = generator.next_below(self.0.accounts);
+        let distance = 1 + generator.next_below(self.0.accounts - 1);
         let to = (u128::from(from) + u128::from(distance)) % u128::from(self.0.accounts);
         Transfer {
             from,
             to: to as u64,
-            amount: 1 + generator.below(self.0.amount_max),
+            amount: 1 + generator.next_below(self.0.max_amount),
         }
     }
 }
@@ -120,20 +120,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn impossible_banks_are_refused() {
-        let possible = BankOptions::default();
+    fn invalid_options_are_rejected() {
+        let valid = BankOptions::default();
         for (options, expected) in [
             (
                 BankOptions {
                     accounts: 1,
-                    ..possible
+                    ..valid
                 },
                 "--accounts",
             ),
             (
                 BankOptions {
-                    amount_max: 0,
-                    ..possible
+                    max_amount: 0,
+                    ..valid
                 },
                 "--amount-max",
             ),
@@ -141,7 +141,7 @@ mod tests {
                 BankOptions {
                     accounts: u64::MAX,
                     initial_balance: 2,
-                    ..possible
+                    ..valid
                 },
                 "--accounts",
             ),
@@ -151,46 +151,46 @@ mod tests {
     }
 
     #[test]
-    fn money_moves_but_neither_appears_nor_vanishes() {
+    fn transfers_preserve_total_balance() {
         let options = BankOptions {
             accounts: 10,
             initial_balance: 50,
-            amount_max: 40,
+            max_amount: 40,
             seed: 3,
         };
         let bank = Bank::new(options).unwrap();
         let mut balances = [50; 10];
-        let mut refused = 0;
-        for step in 0..1000 {
-            let transfer = bank.transfer(step % 4, step / 4);
+        let mut rejected = 0;
+        for round in 0..1000 {
+            let transfer = bank.transfer(round % 4, round / 4);
             let (from, to) = (transfer.from as usize, transfer.to as usize);
             match transfer.apply(balances[from], balances[to]) {
                 Some(after) => (balances[from], balances[to]) = after,
-                None => refused += 1,
+                None => rejected += 1,
             }
             assert_eq!(balances.iter().sum::<u64>(), bank.total());
         }
-        assert!(refused > 0 && refused < 1000 && balances != [50; 10]);
+        assert!(rejected > 0 && rejected < 1000 && balances != [50; 10]);
     }
 
     proptest! {
         #[test]
         fn transfers_are_valid_and_repeatable(
-            accounts in 2u64.., amount_max in 1u64.., seed: u64, teller: u64, step: u64,
+            accounts in 2u64.., max_amount in 1u64.., seed: u64, client: u64, sequence: u64,
         ) {
-            let options = BankOptions { accounts, initial_balance: 1, amount_max, seed };
+            let options = BankOptions { accounts, initial_balance: 1, max_amount, seed };
             let bank = Bank::new(options).unwrap();
-            let transfer = bank.transfer(teller, step);
+            let transfer = bank.transfer(client, sequence);
             prop_assert!(transfer.from < accounts && transfer.to < accounts);
             prop_assert_ne!(transfer.from, transfer.to);
-            prop_assert!((1..=amount_max).contains(&transfer.amount));
-            prop_assert_eq!(transfer, bank.transfer(teller, step));
+            prop_assert!((1..=max_amount).contains(&transfer.amount));
+            prop_assert_eq!(transfer, bank.transfer(client, sequence));
         }
 
         #[test]
-        fn neither_another_teller_nor_another_step_draws_the_same(seed: u64, n in 0u64..1000) {
+        fn transfers_differ_by_client_and_sequence(seed: u64, n in 0u64..1000) {
             let accounts = 1 << 60;
-            let bank = Bank::new(BankOptions { accounts, initial_balance: 1, amount_max: 9, seed });
+            let bank = Bank::new(BankOptions { accounts, initial_balance: 1, max_amount: 9, seed });
             let bank = bank.unwrap();
             prop_assert_ne!(bank.transfer(n, n), bank.transfer(n + 1, n));
             prop_assert_ne!(bank.transfer(n, n), bank.transfer(n, n + 1));

@@ -2,7 +2,7 @@
 //! library's version: a run that is repeated after a crash must draw the same numbers.
 
 /// What each number adds to the state.
-const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
+const GOLDEN_GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// SplitMix64 (Steele, Lea, Flood: *Fast splittable pseudorandom number generators*, OOPSLA 2014).
 #[derive(Debug, Clone)]
@@ -20,12 +20,12 @@ impl SplitMix64 {
     /// The generator that has drawn `count` numbers more.
     #[must_use]
     pub fn skip(self, count: u64) -> Self {
-        Self::new(self.state.wrapping_add(STEP.wrapping_mul(count)))
+        Self::new(self.state.wrapping_add(GOLDEN_GAMMA.wrapping_mul(count)))
     }
 
     /// The next 64 bits.
-    pub fn draw(&mut self) -> u64 {
-        self.state = self.state.wrapping_add(STEP);
+    pub fn next_u64(&mut self) -> u64 {
+        self.state = self.state.wrapping_add(GOLDEN_GAMMA);
         let mut z = self.state;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -37,9 +37,9 @@ impl SplitMix64 {
     ///
     /// # Panics
     /// If `bound` is zero, because no number is below it.
-    pub fn below(&mut self, bound: u64) -> u64 {
+    pub fn next_below(&mut self, bound: u64) -> u64 {
         assert!(bound > 0, "no number is below zero");
-        ((u128::from(self.draw()) * u128::from(bound)) >> 64) as u64
+        ((u128::from(self.next_u64()) * u128::from(bound)) >> 64) as u64
     }
 }
 
@@ -48,9 +48,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_numbers_are_those_of_the_reference_implementation() {
+    fn output_matches_reference_implementation() {
         let mut generator = SplitMix64::new(1_234_567);
-        let drawn: Vec<u64> = (0..5).map(|_| generator.draw()).collect();
+        let drawn: Vec<u64> = (0..5).map(|_| generator.next_u64()).collect();
         assert_eq!(
             drawn,
             [
@@ -64,16 +64,16 @@ mod tests {
     }
 
     #[test]
-    fn numbers_can_be_skipped() {
+    fn skip_equals_repeated_next() {
         let mut drawn = SplitMix64::new(9);
-        let sixth = (0..6).map(|_| drawn.draw()).last();
-        assert_eq!(Some(SplitMix64::new(9).skip(5).draw()), sixth);
+        let sixth = (0..6).map(|_| drawn.next_u64()).last();
+        assert_eq!(Some(SplitMix64::new(9).skip(5).next_u64()), sixth);
     }
 
     #[test]
-    fn bounded_numbers_reach_both_ends_and_no_further() {
+    fn next_below_covers_exactly_its_range() {
         let mut generator = SplitMix64::new(7);
-        let drawn: Vec<u64> = (0..1000).map(|_| generator.below(3)).collect();
+        let drawn: Vec<u64> = (0..1000).map(|_| generator.next_below(3)).collect();
         assert!((0..3).all(|n| drawn.contains(&n)) && drawn.iter().all(|&n| n < 3));
     }
 }

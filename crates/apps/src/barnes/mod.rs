@@ -11,18 +11,18 @@
 //! memory is read here and there, and most of it by several workers. Source: Barnes and Hut, *A hierarchical O(N log N)
 //! force-calculation algorithm*, Nature 324, 1986; it is one of the SPLASH-2 programs.
 //!
-//! The tree follows from the bodies alone, so the result is the same bit for bit for any number of workers. [`tree`]
-//! holds the trees, [`stars`] where the bodies are at first. The team's [`Program`](plurix::team::Program) is the whole
+//! The tree follows from the bodies alone, so the result is the same bit for bit for any number of workers. [`octree`]
+//! holds the trees, [`plummer`] where the bodies are at first. The team's [`Program`](plurix::team::Program) is the whole
 //! run.
 
-pub mod stars;
+pub mod octree;
+pub mod plummer;
 mod team;
-pub mod tree;
 
 use plurix::plain;
 
-use crate::app::{BadOption, Checked, Possible, Report};
-use crate::team::{Checksum, OptionProgram};
+use crate::app::{InvalidOption, Report, Validate, Validated};
+use crate::team::{Checksum, SyntheticProgram};
 
 pub use team::Arrays;
 
@@ -60,11 +60,11 @@ impl Default for BarnesOptions {
 }
 
 /// A run that was found possible.
-pub type Barnes = Checked<BarnesOptions>;
+pub type Barnes = Validated<BarnesOptions>;
 
-impl Possible for BarnesOptions {
-    fn check(&self) -> Result<(), BadOption> {
-        BadOption::check("--bodies", self.bodies, 1..=1 << 28)
+impl Validate for BarnesOptions {
+    fn validate(&self) -> Result<(), InvalidOption> {
+        InvalidOption::check_range("--bodies", self.bodies, 1..=1 << 28)
     }
 }
 
@@ -79,12 +79,12 @@ pub struct Outcome {
 }
 
 /// Units of [`Outcome::energy`] in 1.
-const UNIT: f64 = (1_u64 << 40) as f64;
+const ENERGY_SCALE: f64 = (1_u64 << 40) as f64;
 
 impl Outcome {
     /// That of these bodies and others.
     #[must_use]
-    pub fn and(self, other: Self) -> Self {
+    pub fn merge(self, other: Self) -> Self {
         Self {
             checksum: Checksum::sum(self.checksum, other.checksum),
             energy: self.energy + other.energy,
@@ -106,7 +106,7 @@ impl Barnes {
     }
 }
 
-impl OptionProgram for Barnes {
+impl SyntheticProgram for Barnes {
     const NAME: &'static str = "barnes";
 
     /// One to begin, two for each step, and one to look at what was found.
@@ -114,31 +114,25 @@ impl OptionProgram for Barnes {
         2 * self.options().steps + 2
     }
 
-    fn report(&self, found: &Outcome) -> Report {
-        Report::of(found.checksum).with("kinetic energy", found.energy as f64 / UNIT)
+    fn report(&self, outcome: &Outcome) -> Report {
+        Report::with_checksum(outcome.checksum)
+            .with("kinetic energy", outcome.energy as f64 / ENERGY_SCALE)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::team::app::tests::{check_refusal, check_threads};
+    use crate::team::app::tests::{check_rejected, check_threads};
 
     #[test]
-    fn impossible_numbers_are_refused() {
-        let possible = BarnesOptions::default();
-        check_refusal(
-            BarnesOptions {
-                bodies: 0,
-                ..possible
-            },
-            "--bodies",
-            0,
-        );
+    fn zero_bodies_are_rejected() {
+        let valid = BarnesOptions::default();
+        check_rejected(BarnesOptions { bodies: 0, ..valid }, "--bodies", 0);
     }
 
     #[test]
-    fn any_number_of_threads_finds_the_same() {
+    fn result_is_independent_of_thread_count() {
         for (bodies, steps) in [(1, 2), (2, 3), (50, 0), (700, 3)] {
             check_threads(BarnesOptions {
                 bodies,
@@ -149,14 +143,14 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_in_balance_remains_so() {
+    fn cluster_stays_in_virial_equilibrium() {
         let run = |steps| {
             let options = BarnesOptions {
                 bodies: 3000,
                 steps,
                 seed: 4,
             };
-            Barnes::new(options).unwrap().serial().energy as f64 / UNIT
+            Barnes::new(options).unwrap().serial().energy as f64 / ENERGY_SCALE
         };
         let (first, later) = (run(0), run(20));
         // By the virial theorem it is a quarter in these units.

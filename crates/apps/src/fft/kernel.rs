@@ -51,7 +51,7 @@ impl Roots {
     }
 
     /// Turns each number of a row by its row times its column, of as many parts of a circle as the matrix has numbers.
-    pub fn turn(&self, row: usize, numbers: &mut [Complex]) {
+    pub fn apply_twiddles(&self, row: usize, numbers: &mut [Complex]) {
         let side = self.coarse.len();
         for (column, number) in numbers.iter_mut().enumerate() {
             let angle = row * column;
@@ -81,9 +81,9 @@ impl Roots {
                 let (low, high) = pair.split_at_mut(half);
                 let roots = self.coarse.iter().step_by(stride);
                 for ((low, high), root) in low.iter_mut().zip(high).zip(roots) {
-                    let turned = multiply(*high, *root);
-                    *high = [low[0] - turned[0], low[1] - turned[1]];
-                    *low = [low[0] + turned[0], low[1] + turned[1]];
+                    let product = multiply(*high, *root);
+                    *high = [low[0] - product[0], low[1] - product[1]];
+                    *low = [low[0] + product[0], low[1] + product[1]];
                 }
             }
             half *= 2;
@@ -97,10 +97,10 @@ mod tests {
 
     use super::*;
     use crate::fft::{Fft, FftOptions};
-    use crate::team::OptionProgram as _;
+    use crate::team::SyntheticProgram as _;
 
-    fn root(part: usize, order: usize) -> Complex {
-        let angle = -TAU * part as f64 / order as f64;
+    fn root(power: usize, order: usize) -> Complex {
+        let angle = -TAU * power as f64 / order as f64;
         [angle.cos(), angle.sin()]
     }
 
@@ -109,53 +109,53 @@ mod tests {
     }
 
     #[test]
-    fn roots_are_those_of_unity() {
+    fn roots_match_sine_and_cosine() {
         for side in [1, 2, 4, 8, 1024] {
             let roots = Roots::new(side);
-            for part in 0..side {
+            for power in 0..side {
                 assert!(
-                    is_near(roots.coarse[part], root(part, side)),
-                    "{part} of {side}"
+                    is_near(roots.coarse[power], root(power, side)),
+                    "{power} of {side}"
                 );
                 assert!(
-                    is_near(roots.fine[part], root(part, side * side)),
-                    "{part} of {side}²"
+                    is_near(roots.fine[power], root(power, side * side)),
+                    "{power} of {side}²"
                 );
             }
         }
     }
 
     #[test]
-    fn a_row_is_transformed() {
+    fn row_fft_matches_direct_dft() {
         for count in [1, 2, 4, 32] {
             let numbers: Vec<Complex> = (0..count).map(|at| [at as f64, 1.0 - at as f64]).collect();
             let mut transformed = numbers.clone();
             Roots::new(count).transform(&mut transformed);
-            for (at, found) in transformed.into_iter().enumerate() {
-                let parts = numbers.iter().enumerate();
+            for (at, actual) in transformed.into_iter().enumerate() {
+                let inputs = numbers.iter().enumerate();
                 let terms =
-                    parts.map(|(of, number)| multiply(*number, root(at * of % count, count)));
+                    inputs.map(|(of, number)| multiply(*number, root(at * of % count, count)));
                 let sum = terms.fold([0.0; 2], |[a, b], [c, d]| [a + c, b + d]);
-                assert!(is_near(found, sum), "{found:?}, {sum:?}");
+                assert!(is_near(actual, sum), "{actual:?}, {sum:?}");
             }
         }
     }
 
     #[test]
-    fn six_steps_are_one_transform() {
+    fn six_step_fft_matches_single_fft() {
         let run = Fft::new(FftOptions {
             log_points: 6,
             seed: 9,
         })
         .unwrap();
-        let mut numbers: Vec<Complex> = (0..64).map(|place| run.number(place)).collect();
+        let mut numbers: Vec<Complex> = (0..64).map(|place| run.input(place)).collect();
         Roots::new(64).transform(&mut numbers);
-        let found = crate::fft::team::transformed(&run);
-        assert!(found.iter().zip(numbers).all(|(a, b)| is_near(*a, b)));
-        let rows = found.chunks(8).enumerate();
+        let actual = crate::fft::team::serial_transform(&run);
+        assert!(actual.iter().zip(numbers).all(|(a, b)| is_near(*a, b)));
+        let rows = actual.chunks(8).enumerate();
         let outcomes = rows.map(|(row, numbers)| run.outcome(row, numbers));
         assert_eq!(
-            outcomes.reduce(crate::fft::Outcome::and),
+            outcomes.reduce(crate::fft::Outcome::merge),
             Some(run.serial())
         );
     }

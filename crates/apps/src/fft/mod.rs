@@ -17,9 +17,9 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{BadOption, Checked, Possible, Report};
+use crate::app::{InvalidOption, Report, Validate, Validated};
 use crate::bank::SplitMix64;
-use crate::team::{Checksum, OptionProgram};
+use crate::team::{Checksum, SyntheticProgram};
 use kernel::Complex;
 
 /// What a run computes.
@@ -49,17 +49,21 @@ impl Default for FftOptions {
 }
 
 /// The most numbers, of which two copies have 32 GiB.
-const LOG_POINTS_MAX: u64 = 30;
+const MAX_LOG_POINTS: u64 = 30;
 
 /// A run that was found possible.
-pub type Fft = Checked<FftOptions>;
+pub type Fft = Validated<FftOptions>;
 
-impl Possible for FftOptions {
-    fn check(&self) -> Result<(), BadOption> {
-        BadOption::check("--log-points", self.log_points, 2..=LOG_POINTS_MAX)?;
+impl Validate for FftOptions {
+    fn validate(&self) -> Result<(), InvalidOption> {
+        InvalidOption::check_range("--log-points", self.log_points, 2..=MAX_LOG_POINTS)?;
         if !self.log_points.is_multiple_of(2) {
-            let range = "an even number, so that they are a square";
-            return Err(BadOption::new("--log-points", self.log_points, range));
+            let expected = "an even number, so that they are a square";
+            return Err(InvalidOption::new(
+                "--log-points",
+                self.log_points,
+                expected,
+            ));
         }
         Ok(())
     }
@@ -77,12 +81,12 @@ pub struct Outcome {
 }
 
 /// Units of [`Outcome::power`] in 1.
-const UNIT: f64 = (1 << 20) as f64;
+const POWER_SCALE: f64 = (1 << 20) as f64;
 
 impl Outcome {
     /// That of these rows and others.
     #[must_use]
-    pub fn and(self, other: Self) -> Self {
+    pub fn merge(self, other: Self) -> Self {
         Self {
             checksum: Checksum::sum(self.checksum, other.checksum),
             power: self.power + other.power,
@@ -97,27 +101,27 @@ impl Fft {
         1 << (self.options().log_points / 2)
     }
 
-    /// Number `place`: both parts are from -1 up to 1.
+    /// Number `index`: both parts are from -1 up to 1.
     #[must_use]
-    pub fn number(&self, place: usize) -> Complex {
-        let mut generator = SplitMix64::new(self.options().seed).skip(2 * place as u64);
-        [(); 2].map(|()| (generator.draw() >> 11) as f64 / (1_u64 << 52) as f64 - 1.0)
+    pub fn input(&self, index: usize) -> Complex {
+        let mut generator = SplitMix64::new(self.options().seed).skip(2 * index as u64);
+        [(); 2].map(|()| (generator.next_u64() >> 11) as f64 / (1_u64 << 52) as f64 - 1.0)
     }
 
     /// What is to be said of a row of the transformed numbers.
     #[must_use]
     pub fn outcome(&self, row: usize, numbers: &[Complex]) -> Outcome {
         let side = self.side();
-        let scale = UNIT / (side * side) as f64;
+        let scale = POWER_SCALE / (side * side) as f64;
         let square = |[re, im]: &Complex| ((re * re + im * im) * scale).round() as u64;
         Outcome {
-            checksum: Checksum::of_part(2 * row * side, numbers.as_flattened()),
+            checksum: Checksum::of_range(2 * row * side, numbers.as_flattened()),
             power: numbers.iter().map(square).sum(),
         }
     }
 }
 
-impl OptionProgram for Fft {
+impl SyntheticProgram for Fft {
     const NAME: &'static str = "fft";
 
     /// One to begin, one behind each barrier, and one to look at what was found.
@@ -125,30 +129,31 @@ impl OptionProgram for Fft {
         5
     }
 
-    fn report(&self, found: &Outcome) -> Report {
+    fn report(&self, outcome: &Outcome) -> Report {
         let points = (self.side() * self.side()) as f64;
-        Report::of(found.checksum).with("mean square", found.power as f64 / UNIT / points)
+        Report::with_checksum(outcome.checksum)
+            .with("mean square", outcome.power as f64 / POWER_SCALE / points)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::team::app::tests::{check_refusal, check_threads};
+    use crate::team::app::tests::{check_rejected, check_threads};
 
     #[test]
-    fn impossible_sizes_are_refused() {
-        for log_points in [0, 1, 3, 15, LOG_POINTS_MAX + 2, u64::MAX] {
+    fn invalid_sizes_are_rejected() {
+        for log_points in [0, 1, 3, 15, MAX_LOG_POINTS + 2, u64::MAX] {
             let options = FftOptions {
                 log_points,
                 seed: 1,
             };
-            check_refusal(options, "--log-points", log_points);
+            check_rejected(options, "--log-points", log_points);
         }
     }
 
     #[test]
-    fn any_number_of_threads_finds_the_same() {
+    fn result_is_independent_of_thread_count() {
         for log_points in [2, 4, 6, 12] {
             check_threads(FftOptions {
                 log_points,
@@ -158,14 +163,14 @@ mod tests {
     }
 
     #[test]
-    fn the_power_remains() {
+    fn transform_satisfies_parseval() {
         let run = Fft::new(FftOptions {
             log_points: 12,
             seed: 2,
         })
         .unwrap();
-        let numbers = (0..1 << 12).map(|place| run.number(place));
+        let numbers = (0..1 << 12).map(|index| run.input(index));
         let before: f64 = numbers.map(|[re, im]| re * re + im * im).sum();
-        assert!((run.serial().power as f64 / UNIT - before).abs() < 0.01);
+        assert!((run.serial().power as f64 / POWER_SCALE - before).abs() < 0.01);
     }
 }

@@ -3,15 +3,15 @@
 use std::ops::Range;
 
 use plurix::Result;
-use plurix::team::{Program, Region, Setup, Turn, Worker};
+use plurix::team::{Phase, Program, Region, Setup, Worker};
 
 use super::kernel::{Complex, Roots};
 use super::{Fft, Outcome};
 
 /// Rows that are turned into parts of columns at a time: a number of each fills two lines of memory.
-const ROWS: usize = 8;
+const BLOCK_ROWS: usize = 8;
 /// What others have of a matrix is asked for so many such blocks ahead.
-const BLOCKS_AHEAD: usize = 8;
+const PREFETCH_BLOCKS: usize = 8;
 
 impl Program for Fft {
     type Data = [Region<Complex>; 2];
@@ -27,14 +27,14 @@ impl Program for Fft {
         worker: &mut Worker<'_>,
         &[one, other]: &Self::Data,
         phase: u64,
-    ) -> Result<Turn<Outcome>> {
-        let (side, rows) = (self.side(), worker.part(self.side()));
+    ) -> Result<Phase<Outcome>> {
+        let (side, rows) = (self.side(), worker.chunk(self.side()));
         let own = rows.start * side..rows.end * side;
         match phase {
             0 => {
                 let mut numbers = worker.write(one, own.clone())?;
-                let places = numbers.iter_mut().zip(own);
-                places.for_each(|(number, place)| *number = self.number(place));
+                let elements = numbers.iter_mut().zip(own);
+                elements.for_each(|(number, index)| *number = self.input(index));
             }
             1 | 2 => {
                 let (from, to) = if phase == 1 {
@@ -42,27 +42,32 @@ impl Program for Fft {
                 } else {
                     (other, one)
                 };
-                let mut numbers = worker.write_whole(to, own)?;
+                let mut numbers = worker.write_prefaulted(to, own)?;
                 transpose(worker, from, &rows, &mut numbers)?;
                 let roots = Roots::new(side);
                 for (row, numbers) in rows.zip(numbers.chunks_exact_mut(side)) {
                     roots.transform(numbers);
                     if phase == 1 {
-                        roots.turn(row, numbers);
+                        roots.apply_twiddles(row, numbers);
                     }
                 }
             }
-            3 => transpose(worker, one, &rows, &mut worker.write_whole(other, own)?)?,
+            3 => transpose(
+                worker,
+                one,
+                &rows,
+                &mut worker.write_prefaulted(other, own)?,
+            )?,
             _ => {
                 let numbers = worker.read(other, own)?;
                 let rows = rows.zip(numbers.chunks_exact(side));
                 let outcomes = rows.map(|(row, numbers)| self.outcome(row, numbers));
-                let found = outcomes.fold(Outcome::default(), Outcome::and);
+                let outcome = outcomes.fold(Outcome::default(), Outcome::merge);
                 drop(numbers);
-                return Ok(Turn::Done(worker.reduce(found, Outcome::and)?));
+                return Ok(Phase::Done(worker.reduce(outcome, Outcome::merge)?));
             }
         }
-        Ok(Turn::Next)
+        Ok(Phase::Continue)
     }
 }
 
@@ -78,20 +83,24 @@ fn transpose(
     }
     let side = to.len() / rows.len();
     // Everybody begins with its own rows, so that they do not all ask the same one.
-    let first = rows.start / ROWS * ROWS;
-    let blocks = (first..side).step_by(ROWS).chain((0..first).step_by(ROWS));
-    let blocks = blocks.map(|block| block..(block + ROWS).min(side));
-    let mut ahead = blocks.clone().skip(BLOCKS_AHEAD);
-    let part = |row: usize| row * side + rows.start..row * side + rows.end;
-    for above in blocks {
+    let first = rows.start / BLOCK_ROWS * BLOCK_ROWS;
+    let blocks = (first..side)
+        .step_by(BLOCK_ROWS)
+        .chain((0..first).step_by(BLOCK_ROWS));
+    let blocks = blocks.map(|block| block..(block + BLOCK_ROWS).min(side));
+    let mut ahead = blocks.clone().skip(PREFETCH_BLOCKS);
+    let segment = |row: usize| row * side + rows.start..row * side + rows.end;
+    for block_rows in blocks {
         for row in ahead.next().into_iter().flatten() {
-            worker.prefetch(from, part(row))?;
+            worker.prefetch(from, segment(row))?;
         }
-        let parts = above.clone().map(|row| worker.read(from, part(row)));
-        let parts: Vec<_> = parts.collect::<Result<_>>()?;
+        let segments = block_rows
+            .clone()
+            .map(|row| worker.read(from, segment(row)));
+        let segments: Vec<_> = segments.collect::<Result<_>>()?;
         for (column, to) in to.chunks_exact_mut(side).enumerate() {
-            let places = to[above.clone()].iter_mut().zip(&parts);
-            places.for_each(|(number, part)| *number = part[column]);
+            let elements = to[block_rows.clone()].iter_mut().zip(&segments);
+            elements.for_each(|(number, segment)| *number = segment[column]);
         }
     }
     Ok(())
@@ -99,22 +108,22 @@ fn transpose(
 
 /// All transformed numbers, by one thread.
 #[cfg(test)]
-pub(super) fn transformed(run: &Fft) -> Vec<Complex> {
+pub(super) fn serial_transform(run: &Fft) -> Vec<Complex> {
     let side = run.side();
-    let turned = |numbers: &[Complex]| -> Vec<Complex> {
-        let places = (0..side * side).map(|at| at % side * side + at / side);
-        places.map(|at| numbers[at]).collect()
+    let transposed = |numbers: &[Complex]| -> Vec<Complex> {
+        let elements = (0..side * side).map(|at| at % side * side + at / side);
+        elements.map(|at| numbers[at]).collect()
     };
     let roots = Roots::new(side);
-    let numbers: Vec<Complex> = (0..side * side).map(|place| run.number(place)).collect();
-    let mut numbers = turned(&numbers);
+    let numbers: Vec<Complex> = (0..side * side).map(|index| run.input(index)).collect();
+    let mut numbers = transposed(&numbers);
     for (row, numbers) in numbers.chunks_mut(side).enumerate() {
         roots.transform(numbers);
-        roots.turn(row, numbers);
+        roots.apply_twiddles(row, numbers);
     }
-    let mut numbers = turned(&numbers);
+    let mut numbers = transposed(&numbers);
     numbers
         .chunks_mut(side)
         .for_each(|row| roots.transform(row));
-    turned(&numbers)
+    transposed(&numbers)
 }

@@ -1,6 +1,6 @@
 //! What one worker does with its rows of the grid: plain loops over slices, wherever these are.
 
-use crate::plate::each_row;
+use crate::heat_grid::row_windows;
 
 /// Computes `out` from the rows at the same places of the other copy, which stand between the row above
 /// them and the row below. Any number of rows will do. The first and the last point of each are the edge,
@@ -11,7 +11,7 @@ use crate::plate::each_row;
 pub fn relax(rows: [&[f64]; 3], out: &mut [f64]) {
     assert_eq!(rows[1].len(), out.len(), "as many rows out as in");
     let outs = out.chunks_exact_mut(rows[0].len());
-    for (row, out) in each_row(rows).zip(outs) {
+    for (row, out) in row_windows(rows).zip(outs) {
         relax_row(row, out);
     }
 }
@@ -23,27 +23,27 @@ pub fn relax(rows: [&[f64]; 3], out: &mut [f64]) {
 /// If the slices have other lengths, or a row is shorter than 2.
 #[must_use]
 pub fn residual(rows: [&[f64]; 3]) -> f64 {
-    each_row(rows).map(residual_row).fold(0.0, f64::max)
+    row_windows(rows).map(residual_row).fold(0.0, f64::max)
 }
 
 fn relax_row([above, row, below]: [&[f64]; 3], out: &mut [f64]) {
     let last = row.len() - 1;
     (out[0], out[last]) = (row[0], row[last]);
     // Slices of one length, known before the loop, leave nothing to check in it.
-    let sides = row[..last - 1].iter().zip(&row[2..]);
-    let ends = above[1..last].iter().zip(&below[1..last]);
-    for (out, (ends, sides)) in out[1..last].iter_mut().zip(ends.zip(sides)) {
-        *out = mean(ends, sides);
+    let horizontal = row[..last - 1].iter().zip(&row[2..]);
+    let vertical = above[1..last].iter().zip(&below[1..last]);
+    for (out, (vertical, horizontal)) in out[1..last].iter_mut().zip(vertical.zip(horizontal)) {
+        *out = mean(vertical, horizontal);
     }
 }
 
 fn residual_row([above, row, below]: [&[f64]; 3]) -> f64 {
     let last = row.len() - 1;
-    let sides = row[..last - 1].iter().zip(&row[2..]);
-    let ends = above[1..last].iter().zip(&below[1..last]);
-    let distances = row[1..last].iter().zip(ends.zip(sides));
+    let horizontal = row[..last - 1].iter().zip(&row[2..]);
+    let vertical = above[1..last].iter().zip(&below[1..last]);
+    let distances = row[1..last].iter().zip(vertical.zip(horizontal));
     distances
-        .map(|(point, (ends, sides))| (mean(ends, sides) - point).abs())
+        .map(|(point, (vertical, horizontal))| (mean(vertical, horizontal) - point).abs())
         .fold(0.0, f64::max)
 }
 
@@ -60,12 +60,12 @@ mod tests {
     use super::*;
 
     /// One iteration as the books write it.
-    fn by_the_book(grid: &[Vec<f64>]) -> Vec<Vec<f64>> {
+    fn reference_iteration(grid: &[Vec<f64>]) -> Vec<Vec<f64>> {
         let mut out = grid.to_vec();
         for i in 1..grid.len() - 1 {
             for j in 1..grid[0].len() - 1 {
-                let ends = grid[i - 1][j] + grid[i + 1][j];
-                out[i][j] = 0.25 * (ends + (grid[i][j - 1] + grid[i][j + 1]));
+                let vertical = grid[i - 1][j] + grid[i + 1][j];
+                out[i][j] = 0.25 * (vertical + (grid[i][j - 1] + grid[i][j + 1]));
             }
         }
         out
@@ -79,12 +79,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_kernel_does_what_the_books_say(grid in grid()) {
+        fn kernel_matches_reference(grid in grid()) {
             let (width, last) = (grid[0].len(), grid.len() - 1);
             let rows = grid[1..last].concat();
             let mut out = vec![0.0; rows.len()];
             relax([&grid[0], &rows, &grid[last]], &mut out);
-            let expected = by_the_book(&grid);
+            let expected = reference_iteration(&grid);
             prop_assert_eq!(&out, &expected[1..last].concat());
             let changes = out.iter().zip(&rows).map(|(new, old)| (new - old).abs());
             let residual = residual([&grid[0], &rows, &grid[last]]);

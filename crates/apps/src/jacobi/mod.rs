@@ -25,10 +25,10 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{BadOption, Checked, Possible, Report};
-use crate::team::{Checksum, OptionProgram};
+use crate::app::{InvalidOption, Report, Validate, Validated};
+use crate::team::{Checksum, SyntheticProgram};
 
-pub use crate::plate::{EDGE, Outcome};
+pub use crate::heat_grid::{EDGE_TEMPERATURE, Outcome};
 
 /// What a run computes.
 #[plain]
@@ -58,14 +58,14 @@ impl Default for JacobiOptions {
 }
 
 /// The largest side, whose two grids have 16 GiB.
-const SIDE_MAX: u64 = 1 << 15;
+const MAX_SIDE: u64 = 1 << 15;
 
 /// A run that was found possible.
-pub type Jacobi = Checked<JacobiOptions>;
+pub type Jacobi = Validated<JacobiOptions>;
 
-impl Possible for JacobiOptions {
-    fn check(&self) -> Result<(), BadOption> {
-        BadOption::check("--side", self.side, 3..=SIDE_MAX)
+impl Validate for JacobiOptions {
+    fn validate(&self) -> Result<(), InvalidOption> {
+        InvalidOption::check_range("--side", self.side, 3..=MAX_SIDE)
     }
 }
 
@@ -84,14 +84,14 @@ impl Jacobi {
         let begin = first * side;
         let center = (side / 2 * side + side / 2).checked_sub(begin);
         Outcome {
-            checksum: Checksum::of_part(begin, rows),
+            checksum: Checksum::of_range(begin, rows),
             residual,
             center: center.and_then(|at| rows.get(at)).copied().unwrap_or(0.0),
         }
     }
 }
 
-impl OptionProgram for Jacobi {
+impl SyntheticProgram for Jacobi {
     const NAME: &'static str = "jacobi";
 
     /// One to begin, and one to look at what was found.
@@ -99,24 +99,24 @@ impl OptionProgram for Jacobi {
         self.options().iterations + 2
     }
 
-    fn report(&self, found: &Outcome) -> Report {
-        found.report()
+    fn report(&self, outcome: &Outcome) -> Report {
+        outcome.report()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::team::app::tests::{check_refusal, check_threads};
+    use crate::team::app::tests::{check_rejected, check_threads};
 
     #[test]
-    fn impossible_sizes_are_refused() {
-        for side in [0, 2, SIDE_MAX + 1, u64::MAX] {
+    fn invalid_sizes_are_rejected() {
+        for side in [0, 2, MAX_SIDE + 1, u64::MAX] {
             let options = JacobiOptions {
                 side,
                 iterations: 1,
             };
-            check_refusal(options, "--side", side);
+            check_rejected(options, "--side", side);
         }
     }
 
@@ -125,22 +125,25 @@ mod tests {
     }
 
     #[test]
-    fn the_center_takes_a_quarter_of_the_heat() {
+    fn center_converges_to_quarter_of_edge_temperature() {
         // Plates with one hot edge each add up to one that is hot all around, and so everywhere.
         let outcome = run(17, 2000).serial();
-        assert!((outcome.center - EDGE / 4.0).abs() < 1e-12, "{outcome:?}");
+        assert!(
+            (outcome.center - EDGE_TEMPERATURE / 4.0).abs() < 1e-12,
+            "{outcome:?}"
+        );
         assert!(outcome.residual < 1e-12);
     }
 
     #[test]
-    fn without_iterations_nothing_changes() {
+    fn zero_iterations_leave_initial_grid() {
         let (run, mut grid) = (run(5, 0), [0.0; 25]);
-        grid[..5].fill(EDGE);
-        assert_eq!(run.serial(), run.outcome(0, &grid, EDGE / 4.0));
+        grid[..5].fill(EDGE_TEMPERATURE);
+        assert_eq!(run.serial(), run.outcome(0, &grid, EDGE_TEMPERATURE / 4.0));
     }
 
     #[test]
-    fn any_number_of_threads_finds_the_same() {
+    fn result_is_independent_of_thread_count() {
         for (side, iterations) in [(3, 1), (4, 7), (5, 2), (9, 31), (24, 10), (65, 33)] {
             check_threads(JacobiOptions { side, iterations });
         }

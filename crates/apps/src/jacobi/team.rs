@@ -2,10 +2,10 @@
 //! stores, and reads the rows next to them wherever they were computed.
 
 use plurix::Result;
-use plurix::team::{Program, Region, Setup, Turn, Worker};
+use plurix::team::{Phase, Program, Region, Setup, Worker};
 
 use super::{Jacobi, Outcome, kernel};
-use crate::plate::{self, around};
+use crate::heat_grid::{self, split_halo};
 use crate::team::inner_rows;
 
 impl Program for Jacobi {
@@ -15,7 +15,10 @@ impl Program for Jacobi {
 
     fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<[Region<f64>; 2]> {
         let points = self.side() * self.side();
-        Ok([plate::grid(setup, points)?, plate::grid(setup, points)?])
+        Ok([
+            heat_grid::alloc_grid(setup, points)?,
+            heat_grid::alloc_grid(setup, points)?,
+        ])
     }
 
     fn phase(
@@ -23,11 +26,11 @@ impl Program for Jacobi {
         worker: &mut Worker<'_>,
         grids: &[Region<f64>; 2],
         phase: u64,
-    ) -> Result<Turn<Outcome>> {
+    ) -> Result<Phase<Outcome>> {
         let side = self.side();
         if phase == 0 {
-            plate::begin(worker, side, side, grids.map(|grid| (grid, side)))?;
-            return Ok(Turn::Next);
+            heat_grid::initialize_grids(worker, side, side, grids.map(|grid| (grid, side)))?;
+            return Ok(Phase::Continue);
         }
 
         let (from, to) = match phase % 2 {
@@ -35,19 +38,19 @@ impl Program for Jacobi {
             _ => (grids[1], grids[0]),
         };
         let rows = inner_rows(worker, side);
-        let seen = worker.read(from, (rows.start - 1) * side..(rows.end + 1) * side)?;
+        let input = worker.read(from, (rows.start - 1) * side..(rows.end + 1) * side)?;
         if phase <= self.options().iterations {
             let mut out = worker.write(to, rows.start * side..rows.end * side)?;
-            kernel::relax(around(&seen, side), &mut out);
-            return Ok(Turn::Next);
+            kernel::relax(split_halo(&input, side), &mut out);
+            return Ok(Phase::Continue);
         }
 
-        let residual = kernel::residual(around(&seen, side));
-        drop(seen);
-        let rows = worker.part(side);
+        let residual = kernel::residual(split_halo(&input, side));
+        drop(input);
+        let rows = worker.chunk(side);
         let own = worker.read(from, rows.start * side..rows.end * side)?;
         let outcome = self.outcome(rows.start, &own, residual);
         drop(own);
-        Ok(Turn::Done(worker.reduce(outcome, Outcome::and)?))
+        Ok(Phase::Done(worker.reduce(outcome, Outcome::merge)?))
     }
 }

@@ -68,14 +68,14 @@ mod tests {
             true => block[row * side + column],
             false => 0.0,
         };
-        let places = (0..side * side).map(|at| (at / side, at % side));
-        places
+        let positions = (0..side * side).map(|at| (at / side, at % side));
+        positions
             .map(|(row, column)| (0..side).map(|k| lower(row, k) * upper(k, column)).sum())
             .collect()
     }
 
     #[test]
-    fn the_factors_make_the_matrix_however_it_is_cut() {
+    fn blocked_and_unblocked_factors_agree() {
         let (side, half) = (12, 6);
         let options = LuOptions {
             side: side as u64,
@@ -91,11 +91,12 @@ mod tests {
         };
         let mut factored = whole.clone();
         factor(&mut factored, side);
-        let made = product(&factored, side);
+        let reconstructed = product(&factored, side);
         assert!(
-            made.iter()
+            reconstructed
+                .iter()
                 .zip(&whole)
-                .all(|(made, element)| (made - element).abs() < 1e-13)
+                .all(|(reconstructed, element)| (reconstructed - element).abs() < 1e-13)
         );
 
         let [mut first, mut right, mut below, mut last] =

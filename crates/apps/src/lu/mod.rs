@@ -14,17 +14,17 @@
 //! cache-coherent multiprocessors*, ASPLOS 1994; it is the contiguous LU of the SPLASH-2 programs.
 //!
 //! The matrix has a heavy diagonal, so that no rows need be exchanged. [`kernel`] is what is done with blocks,
-//! [`deal`] says whose they are. The team's [`Program`](plurix::team::Program) is the whole run.
+//! [`layout`] says whose they are. The team's [`Program`](plurix::team::Program) is the whole run.
 
-pub mod deal;
 pub mod kernel;
+pub mod layout;
 mod team;
 
 use plurix::plain;
 
-use crate::app::{BadOption, Checked, Possible, Report};
+use crate::app::{InvalidOption, Report, Validate, Validated};
 use crate::bank::SplitMix64;
-use crate::team::{Checksum, OptionProgram};
+use crate::team::{Checksum, SyntheticProgram};
 
 /// What a run computes.
 #[plain]
@@ -57,18 +57,18 @@ impl Default for LuOptions {
 }
 
 /// The largest side, whose matrix has 8 GiB.
-const SIDE_MAX: u64 = 1 << 15;
+const MAX_SIDE: u64 = 1 << 15;
 
 /// A run that was found possible.
-pub type Lu = Checked<LuOptions>;
+pub type Lu = Validated<LuOptions>;
 
-impl Possible for LuOptions {
-    fn check(&self) -> Result<(), BadOption> {
-        BadOption::check("--side", self.side, 1..=SIDE_MAX)?;
-        BadOption::check("--block", self.block, 1..=self.side)?;
+impl Validate for LuOptions {
+    fn validate(&self) -> Result<(), InvalidOption> {
+        InvalidOption::check_range("--side", self.side, 1..=MAX_SIDE)?;
+        InvalidOption::check_range("--block", self.block, 1..=self.side)?;
         if !self.side.is_multiple_of(self.block) {
-            let range = format!("a divisor of {}", self.side);
-            return Err(BadOption::new("--block", self.block, range));
+            let expected = format!("a divisor of {}", self.side);
+            return Err(InvalidOption::new("--block", self.block, expected));
         }
         Ok(())
     }
@@ -81,16 +81,16 @@ pub struct Outcome {
     /// Of both factors in one matrix, row by row; the diagonal of the lower one is 1 and not there.
     pub checksum: u64,
     /// The largest element of the upper factor's diagonal.
-    pub largest: f64,
+    pub max_pivot: f64,
 }
 
 impl Outcome {
     /// That of these blocks and others.
     #[must_use]
-    pub fn and(self, other: Self) -> Self {
+    pub fn merge(self, other: Self) -> Self {
         Self {
             checksum: Checksum::sum(self.checksum, other.checksum),
-            largest: self.largest.max(other.largest),
+            max_pivot: self.max_pivot.max(other.max_pivot),
         }
     }
 }
@@ -112,8 +112,8 @@ impl Lu {
     #[must_use]
     pub fn element(&self, row: usize, column: usize) -> f64 {
         let side = self.options().side;
-        let place = row as u64 * side + column as u64;
-        let random = SplitMix64::new(self.options().seed).skip(place).draw();
+        let index = row as u64 * side + column as u64;
+        let random = SplitMix64::new(self.options().seed).skip(index).next_u64();
         let element = (random >> 11) as f64 / (1_u64 << 52) as f64 - 1.0;
         if row == column {
             element + side as f64
@@ -123,14 +123,14 @@ impl Lu {
     }
 
     /// Where the rows of a block begin in the matrix: number and column of the first element of each.
-    fn rows(&self, (row, column): deal::Block) -> impl Iterator<Item = (usize, usize)> {
+    fn rows(&self, (row, column): layout::Block) -> impl Iterator<Item = (usize, usize)> {
         let (block, column) = (self.block(), column * self.block());
         (row * block..(row + 1) * block).map(move |row| (row, column))
     }
 
     /// Sets a block to its elements of the matrix.
-    pub fn fill(&self, place: deal::Block, block: &mut [f64]) {
-        for ((row, first), elements) in self.rows(place).zip(block.chunks_mut(self.block())) {
+    pub fn fill(&self, position: layout::Block, block: &mut [f64]) {
+        for ((row, first), elements) in self.rows(position).zip(block.chunks_mut(self.block())) {
             let columns = first..;
             let elements = elements.iter_mut().zip(columns);
             elements.for_each(|(element, column)| *element = self.element(row, column));
@@ -139,20 +139,20 @@ impl Lu {
 
     /// What is to be said of a block in the end.
     #[must_use]
-    pub fn outcome(&self, place: deal::Block, block: &[f64]) -> Outcome {
+    pub fn outcome(&self, position: layout::Block, block: &[f64]) -> Outcome {
         let (side, mut outcome) = (self.options().side as usize, Outcome::default());
-        for ((row, first), elements) in self.rows(place).zip(block.chunks(self.block())) {
-            let part = Checksum::of_part(row * side + first, elements);
-            outcome.checksum = Checksum::sum(outcome.checksum, part);
-            if place.0 == place.1 {
-                outcome.largest = outcome.largest.max(elements[row - first]);
+        for ((row, first), elements) in self.rows(position).zip(block.chunks(self.block())) {
+            let checksum = Checksum::of_range(row * side + first, elements);
+            outcome.checksum = Checksum::sum(outcome.checksum, checksum);
+            if position.0 == position.1 {
+                outcome.max_pivot = outcome.max_pivot.max(elements[row - first]);
             }
         }
         outcome
     }
 }
 
-impl OptionProgram for Lu {
+impl SyntheticProgram for Lu {
     const NAME: &'static str = "lu";
 
     /// One to begin, two for each step but the last, and one to look at what was found.
@@ -160,29 +160,29 @@ impl OptionProgram for Lu {
         2 * self.blocks() as u64
     }
 
-    fn report(&self, found: &Outcome) -> Report {
-        Report::of(found.checksum).with("largest pivot", found.largest)
+    fn report(&self, outcome: &Outcome) -> Report {
+        Report::with_checksum(outcome.checksum).with("largest pivot", outcome.max_pivot)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::team::app::tests::{check_refusal, check_threads};
+    use crate::team::app::tests::{check_rejected, check_threads};
 
     #[test]
-    fn impossible_sizes_are_refused() {
-        let possible = LuOptions::default();
-        for side in [0, SIDE_MAX + 1, u64::MAX] {
-            check_refusal(LuOptions { side, ..possible }, "--side", side);
+    fn invalid_sizes_are_rejected() {
+        let valid = LuOptions::default();
+        for side in [0, MAX_SIDE + 1, u64::MAX] {
+            check_rejected(LuOptions { side, ..valid }, "--side", side);
         }
         for block in [0, 3, 15, 513] {
-            check_refusal(LuOptions { block, ..possible }, "--block", block);
+            check_rejected(LuOptions { block, ..valid }, "--block", block);
         }
     }
 
     #[test]
-    fn any_number_of_threads_finds_the_same() {
+    fn result_is_independent_of_thread_count() {
         for (side, block) in [(1, 1), (6, 6), (6, 1), (24, 4), (80, 16)] {
             check_threads(LuOptions {
                 side,

@@ -1,9 +1,9 @@
 //! The run by a team: two phases for each step.
 
 use plurix::Result;
-use plurix::team::{Program, Region, Setup, Turn, Worker};
+use plurix::team::{Phase, Program, Region, Setup, Worker};
 
-use super::deal::Deal;
+use super::layout::BlockLayout;
 use super::{Lu, Outcome, kernel};
 
 impl Program for Lu {
@@ -12,8 +12,8 @@ impl Program for Lu {
     type Output = Outcome;
 
     fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Region<f64>> {
-        let deal = self.deal(setup.workers());
-        setup.region(deal.len())
+        let layout = self.layout(setup.workers());
+        setup.region(layout.len())
     }
 
     fn phase(
@@ -21,36 +21,41 @@ impl Program for Lu {
         worker: &mut Worker<'_>,
         &matrix: &Region<f64>,
         phase: u64,
-    ) -> Result<Turn<Outcome>> {
-        let deal = self.deal(worker.count());
+    ) -> Result<Phase<Outcome>> {
+        let layout = self.layout(worker.count());
         let (step, last) = (phase as usize / 2, 2 * self.blocks() - 1);
         if phase == 0 {
-            self.fill_blocks(worker, matrix, &deal)?;
+            self.fill_blocks(worker, matrix, &layout)?;
         } else if phase as usize == last {
-            let found = self.look(worker, matrix, &deal)?;
-            return Ok(Turn::Done(worker.reduce(found, Outcome::and)?));
+            let outcome = self.local_outcome(worker, matrix, &layout)?;
+            return Ok(Phase::Done(worker.reduce(outcome, Outcome::merge)?));
         } else if phase % 2 == 1 {
-            self.solve(worker, matrix, &deal, step)?;
+            self.solve(worker, matrix, &layout, step)?;
         } else {
-            self.update(worker, matrix, &deal, step - 1)?;
+            self.update(worker, matrix, &layout, step - 1)?;
         }
-        Ok(Turn::Next)
+        Ok(Phase::Continue)
     }
 }
 
 impl Lu {
-    fn deal(&self, workers: usize) -> Deal {
-        Deal::new(self.blocks(), self.block() * self.block(), workers)
+    fn layout(&self, workers: usize) -> BlockLayout {
+        BlockLayout::new(self.blocks(), self.block() * self.block(), workers)
     }
 
     /// Makes the worker's blocks, and factors the first one.
-    fn fill_blocks(&self, worker: &Worker<'_>, matrix: Region<f64>, deal: &Deal) -> Result<()> {
-        for row in deal.rows(worker.index(), 0) {
-            for column in deal.columns(worker.index(), 0) {
-                let place = (row, column);
-                let mut block = worker.write(matrix, deal.range(place))?;
-                self.fill(place, &mut block);
-                if place == (0, 0) {
+    fn fill_blocks(
+        &self,
+        worker: &Worker<'_>,
+        matrix: Region<f64>,
+        layout: &BlockLayout,
+    ) -> Result<()> {
+        for row in layout.rows(worker.index(), 0) {
+            for column in layout.columns(worker.index(), 0) {
+                let position = (row, column);
+                let mut block = worker.write(matrix, layout.range(position))?;
+                self.fill(position, &mut block);
+                if position == (0, 0) {
                     kernel::factor(&mut block, self.block());
                 }
             }
@@ -63,20 +68,20 @@ impl Lu {
         &self,
         worker: &Worker<'_>,
         matrix: Region<f64>,
-        deal: &Deal,
+        layout: &BlockLayout,
         step: usize,
     ) -> Result<()> {
-        let (own, side) = (worker.index(), self.block());
-        let diagonal = worker.read(matrix, deal.range((step, step)))?;
-        if deal.rows(own, step).next() == Some(step) {
-            for column in deal.columns(own, step + 1) {
-                let mut block = worker.write(matrix, deal.range((step, column)))?;
+        let (rank, side) = (worker.index(), self.block());
+        let diagonal = worker.read(matrix, layout.range((step, step)))?;
+        if layout.rows(rank, step).next() == Some(step) {
+            for column in layout.columns(rank, step + 1) {
+                let mut block = worker.write(matrix, layout.range((step, column)))?;
                 kernel::solve_right(&diagonal, &mut block, side);
             }
         }
-        if deal.columns(own, step).next() == Some(step) {
-            for row in deal.rows(own, step + 1) {
-                let mut block = worker.write(matrix, deal.range((row, step)))?;
+        if layout.columns(rank, step).next() == Some(step) {
+            for row in layout.rows(rank, step + 1) {
+                let mut block = worker.write(matrix, layout.range((row, step)))?;
                 kernel::solve_below(&diagonal, &mut block, side);
             }
         }
@@ -88,19 +93,19 @@ impl Lu {
         &self,
         worker: &Worker<'_>,
         matrix: Region<f64>,
-        deal: &Deal,
+        layout: &BlockLayout,
         step: usize,
     ) -> Result<()> {
-        let (own, side) = (worker.index(), self.block());
-        let columns = deal.columns(own, step + 1);
+        let (rank, side) = (worker.index(), self.block());
+        let columns = layout.columns(rank, step + 1);
         let uppers = columns
             .clone()
-            .map(|column| worker.read(matrix, deal.range((step, column))));
+            .map(|column| worker.read(matrix, layout.range((step, column))));
         let uppers: Vec<_> = uppers.collect::<Result<_>>()?;
-        for row in deal.rows(own, step + 1) {
-            let lower = worker.read(matrix, deal.range((row, step)))?;
+        for row in layout.rows(rank, step + 1) {
+            let lower = worker.read(matrix, layout.range((row, step)))?;
             for (column, upper) in columns.clone().zip(&uppers) {
-                let mut block = worker.write(matrix, deal.range((row, column)))?;
+                let mut block = worker.write(matrix, layout.range((row, column)))?;
                 kernel::update(&lower, upper, &mut block, side);
                 if (row, column) == (step + 1, step + 1) {
                     kernel::factor(&mut block, side);
@@ -110,14 +115,19 @@ impl Lu {
         Ok(())
     }
 
-    fn look(&self, worker: &Worker<'_>, matrix: Region<f64>, deal: &Deal) -> Result<Outcome> {
-        let mut found = Outcome::default();
-        for row in deal.rows(worker.index(), 0) {
-            for column in deal.columns(worker.index(), 0) {
-                let block = worker.read(matrix, deal.range((row, column)))?;
-                found = found.and(self.outcome((row, column), &block));
+    fn local_outcome(
+        &self,
+        worker: &Worker<'_>,
+        matrix: Region<f64>,
+        layout: &BlockLayout,
+    ) -> Result<Outcome> {
+        let mut outcome = Outcome::default();
+        for row in layout.rows(worker.index(), 0) {
+            for column in layout.columns(worker.index(), 0) {
+                let block = worker.read(matrix, layout.range((row, column)))?;
+                outcome = outcome.merge(self.outcome((row, column), &block));
             }
         }
-        Ok(found)
+        Ok(outcome)
     }
 }

@@ -14,11 +14,11 @@
 //!
 //! Each element of the product is summed in the order of the steps, from the first to the last, in
 //! one number: what it becomes does not depend on who computes it, nor on the sizes above; but it does on
-//! whether the processor rounds products before it adds them ([`Fused`]), where they are not exact.
+//! whether the processor rounds products before it adds them ([`Fma`]), where they are not exact.
 
 use std::ops::Range;
 
-use plurix::simd::{self, Fused};
+use plurix::simd::{self, Fma};
 
 /// Rows of a tile where a vector has two numbers, and multiplies or adds: with eight columns, that fills
 /// the registers. Where it does both, with four numbers, the tile is [`simd::TILE_ROWS`] high.
@@ -26,11 +26,11 @@ const TILE_ROWS: usize = 4;
 const TILE_COLUMNS: usize = simd::TILE_COLUMNS;
 
 /// The cuts of the matrices.
-const STEPS: usize = 256;
-const ROWS: usize = 96;
-const COLUMNS: usize = 2048;
+const BLOCK_DEPTH: usize = 256;
+const BLOCK_ROWS: usize = 96;
+const PANEL_COLUMNS: usize = 2048;
 /// Steps of a strip that are packed one after the other: as many rows of B are read at a time.
-const PACKED_STEPS: usize = 8;
+const PACK_ROWS: usize = 8;
 
 /// What is summed in registers.
 type Tile<const ROWS: usize> = [[f64; TILE_COLUMNS]; ROWS];
@@ -42,17 +42,17 @@ type Tile<const ROWS: usize> = [[f64; TILE_COLUMNS]; ROWS];
 /// # Panics
 /// If the slices have other lengths.
 pub fn multiply(a: &[f64], b: &[f64], side: usize, product: &mut [f64]) {
-    match Fused::detect() {
+    match Fma::detect() {
         Some(fused) => {
             let add = |a: &[_], b: &[_], tile: &mut Tile<_>| fused.add_products(a, b, tile);
-            multiply_by::<{ simd::TILE_ROWS }>(add, a, b, side, product);
+            multiply_with::<{ simd::TILE_ROWS }>(add, a, b, side, product);
         }
-        None => multiply_by::<TILE_ROWS>(add_products, a, b, side, product),
+        None => multiply_with::<TILE_ROWS>(add_products, a, b, side, product),
     }
 }
 
 /// The same with tiles of so many rows, to which `add` adds the products of two strips.
-fn multiply_by<const TILE_ROWS: usize>(
+fn multiply_with<const TILE_ROWS: usize>(
     add: impl Fn(&[[f64; TILE_ROWS]], &[[f64; TILE_COLUMNS]], &mut Tile<TILE_ROWS>),
     a: &[f64],
     b: &[f64],
@@ -70,10 +70,10 @@ fn multiply_by<const TILE_ROWS: usize>(
     let rows = a.len() / side;
     product.fill(0.0);
     let (mut panel, mut block) = (Vec::new(), Vec::new());
-    for columns in cuts(0..side, COLUMNS) {
-        for steps in cuts(0..side, STEPS) {
+    for columns in split_range(0..side, PANEL_COLUMNS) {
+        for steps in split_range(0..side, BLOCK_DEPTH) {
             pack_b(&mut panel, b, side, steps.clone(), columns.clone());
-            for rows in cuts(0..rows, ROWS) {
+            for rows in split_range(0..rows, BLOCK_ROWS) {
                 pack_a(&mut block, a, side, rows.clone(), steps.clone());
                 let corner = rows.start * side + columns.start;
                 let strips = Strips {
@@ -96,7 +96,7 @@ struct Strips<'a, const TILE_ROWS: usize> {
 }
 
 /// Cuts a range into others of at most `length`.
-fn cuts(range: Range<usize>, length: usize) -> impl Iterator<Item = Range<usize>> {
+fn split_range(range: Range<usize>, length: usize) -> impl Iterator<Item = Range<usize>> {
     let starts = range.clone().step_by(length);
     starts.map(move |start| start..range.end.min(start + length))
 }
@@ -113,10 +113,10 @@ fn pack_b(
     panel.clear();
     panel.resize(strips * steps.len(), [0.0; TILE_COLUMNS]);
     // Along some rows at a time: down all of them, no load would follow the one before in memory.
-    for some in cuts(steps.clone(), PACKED_STEPS) {
+    for group in split_range(steps.clone(), PACK_ROWS) {
         for (strip, column) in columns.clone().step_by(TILE_COLUMNS).enumerate() {
             let width = TILE_COLUMNS.min(columns.end - column);
-            for step in some.clone() {
+            for step in group.clone() {
                 let packed = &mut panel[strip * steps.len() + step - steps.start];
                 copy(&b[step * side + column..][..width], &mut packed[..width]);
             }
@@ -160,14 +160,14 @@ fn add_block<const TILE_ROWS: usize>(
         let in_block = strips.block.chunks_exact(strips.steps);
         for (a, row) in in_block.zip((0..size.0).step_by(TILE_ROWS)) {
             let height = TILE_ROWS.min(size.0 - row);
-            let place = &mut product[row * side + column..];
+            let target = &mut product[row * side + column..];
             let mut tile = [[0.0; TILE_COLUMNS]; TILE_ROWS];
             for (row, sums) in tile[..height].iter_mut().enumerate() {
-                copy(&place[row * side..][..width], &mut sums[..width]);
+                copy(&target[row * side..][..width], &mut sums[..width]);
             }
             add(a, b, &mut tile);
             for (row, sums) in tile[..height].iter().enumerate() {
-                copy(&sums[..width], &mut place[row * side..][..width]);
+                copy(&sums[..width], &mut target[row * side..][..width]);
             }
         }
     }
@@ -209,7 +209,12 @@ mod tests {
     use super::*;
 
     /// Every element for itself, each step by `step(a, b, sum)`.
-    fn by_the_book(a: &[f64], b: &[f64], side: usize, step: fn(f64, f64, f64) -> f64) -> Vec<f64> {
+    fn reference_multiply(
+        a: &[f64],
+        b: &[f64],
+        side: usize,
+        step: fn(f64, f64, f64) -> f64,
+    ) -> Vec<f64> {
         let element = |row: &[f64], column: usize| {
             let steps = row.iter().zip(b[column..].iter().step_by(side));
             steps.fold(0.0, |sum, (a, b)| step(*a, *b, sum))
@@ -223,21 +228,21 @@ mod tests {
     fn matrix(rows: usize, side: usize, seed: u64) -> Vec<f64> {
         let mut generator = crate::bank::SplitMix64::new(seed);
         (0..rows * side)
-            .map(|_| generator.draw() as f64 / 3.0)
+            .map(|_| generator.next_u64() as f64 / 3.0)
             .collect()
     }
 
     fn check(rows: usize, side: usize, seed: u64) {
         let (a, b) = (matrix(rows, side, seed), matrix(side, side, !seed));
         let mut product = vec![f64::NAN; rows * side];
-        let in_two = |a, b, sum: f64| sum + a * b;
-        let at_once = |a: f64, b, sum| a.mul_add(b, sum);
-        let is_fused = Fused::detect().is_some();
+        let unfused = |a, b, sum: f64| sum + a * b;
+        let fused = |a: f64, b, sum| a.mul_add(b, sum);
+        let is_fused = Fma::detect().is_some();
         multiply(&a, &b, side, &mut product);
-        let expected = by_the_book(&a, &b, side, if is_fused { at_once } else { in_two });
+        let expected = reference_multiply(&a, &b, side, if is_fused { fused } else { unfused });
         assert!(product == expected, "{rows} rows of {side}");
-        multiply_by::<TILE_ROWS>(add_products, &a, &b, side, &mut product);
-        let expected = by_the_book(&a, &b, side, in_two);
+        multiply_with::<TILE_ROWS>(add_products, &a, &b, side, &mut product);
+        let expected = reference_multiply(&a, &b, side, unfused);
         assert!(product == expected, "{rows} rows of {side}, in two");
     }
 
@@ -249,10 +254,10 @@ mod tests {
     }
 
     #[test]
-    fn cuts_make_no_difference() {
-        check(ROWS + 3, STEPS + 5, 1);
-        check(2 * ROWS, STEPS, 2);
-        check(1, 2 * STEPS + 1, 3);
-        check(2, COLUMNS + 9, 4);
+    fn blocking_does_not_change_result() {
+        check(BLOCK_ROWS + 3, BLOCK_DEPTH + 5, 1);
+        check(2 * BLOCK_ROWS, BLOCK_DEPTH, 2);
+        check(1, 2 * BLOCK_DEPTH + 1, 3);
+        check(2, PANEL_COLUMNS + 9, 4);
     }
 }

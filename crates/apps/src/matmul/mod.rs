@@ -23,9 +23,9 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{BadOption, Checked, Possible, Report};
+use crate::app::{InvalidOption, Report, Validate, Validated};
 use crate::bank::SplitMix64;
-use crate::team::{Checksum, OptionProgram};
+use crate::team::{Checksum, SyntheticProgram};
 
 pub use team::Matrices;
 
@@ -58,14 +58,14 @@ impl Default for MatmulOptions {
 }
 
 /// The largest side, whose three matrices have 24 GiB.
-const SIDE_MAX: u64 = 1 << 15;
+const MAX_SIDE: u64 = 1 << 15;
 
 /// A run that was found possible.
-pub type Matmul = Checked<MatmulOptions>;
+pub type Matmul = Validated<MatmulOptions>;
 
 /// One of the matrices that are multiplied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Factor {
+pub enum Operand {
     /// The left one.
     A,
     /// The right one.
@@ -87,7 +87,7 @@ pub struct Outcome {
 impl Outcome {
     /// That of these rows and others.
     #[must_use]
-    pub fn and(self, other: Self) -> Self {
+    pub fn merge(self, other: Self) -> Self {
         Self {
             checksum: Checksum::sum(self.checksum, other.checksum),
             // All sums are exact.
@@ -97,9 +97,9 @@ impl Outcome {
     }
 }
 
-impl Possible for MatmulOptions {
-    fn check(&self) -> Result<(), BadOption> {
-        BadOption::check("--side", self.side, 1..=SIDE_MAX)
+impl Validate for MatmulOptions {
+    fn validate(&self) -> Result<(), InvalidOption> {
+        InvalidOption::check_range("--side", self.side, 1..=MAX_SIDE)
     }
 }
 
@@ -111,13 +111,13 @@ impl Matmul {
     }
 
     /// Sets `elements` to those of a factor from number `first` on, row by row.
-    pub fn fill(&self, factor: Factor, first: usize, elements: &mut [f64]) {
-        let before = match factor {
-            Factor::A => 0,
-            Factor::B => self.options().side * self.options().side,
+    pub fn fill(&self, operand: Operand, first: usize, elements: &mut [f64]) {
+        let offset = match operand {
+            Operand::A => 0,
+            Operand::B => self.options().side * self.options().side,
         };
-        let mut generator = SplitMix64::new(self.options().seed).skip(before + first as u64);
-        elements.fill_with(|| element(generator.draw()));
+        let mut generator = SplitMix64::new(self.options().seed).skip(offset + first as u64);
+        elements.fill_with(|| element(generator.next_u64()));
     }
 
     /// Whether `product` is that of `a` and `b`, with an error of one in 2¹⁶ for a wrong one: it is applied
@@ -134,7 +134,7 @@ impl Matmul {
         assert_eq!(b.len(), side * side, "a matrix has another size");
         assert_eq!(a.len(), product.len(), "other rows");
         let mut generator = SplitMix64::new(!self.options().seed);
-        let vectors: Vec<[f64; VECTORS]> = (0..side).map(|_| signs(generator.draw())).collect();
+        let vectors: Vec<[f64; VECTORS]> = (0..side).map(|_| signs(generator.next_u64())).collect();
         apply(a, &apply(b, &vectors)) == apply(product, &vectors)
     }
 
@@ -147,7 +147,7 @@ impl Matmul {
         let side = self.side();
         let diagonal = product.iter().skip(first).step_by(side + 1);
         Outcome {
-            checksum: Checksum::of_part(first * side, product),
+            checksum: Checksum::of_range(first * side, product),
             trace: diagonal.take(product.len() / side).sum(),
             is_verified: self.verify(a, b, product).into(),
         }
@@ -179,17 +179,17 @@ fn apply<const N: usize>(matrix: &[f64], vectors: &[[f64; N]]) -> Vec<[f64; N]> 
     matrix.chunks_exact(vectors.len()).map(product).collect()
 }
 
-impl OptionProgram for Matmul {
+impl SyntheticProgram for Matmul {
     const NAME: &'static str = "matmul";
-    const VERIFIES_ITSELF: bool = true;
+    const SELF_VERIFYING: bool = true;
 
     fn phases(&self) -> u64 {
         4
     }
 
-    fn report(&self, found: &Outcome) -> Report {
-        let mut report = Report::of(found.checksum).with("trace", found.trace);
-        report.verified = Some(found.is_verified == 1);
+    fn report(&self, outcome: &Outcome) -> Report {
+        let mut report = Report::with_checksum(outcome.checksum).with("trace", outcome.trace);
+        report.verified = Some(outcome.is_verified == 1);
         report
     }
 }
@@ -197,46 +197,46 @@ impl OptionProgram for Matmul {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::team::app::tests::{check_refusal, check_threads};
+    use crate::team::app::tests::{check_rejected, check_threads};
 
     #[test]
-    fn impossible_sizes_are_refused() {
-        for side in [0, SIDE_MAX + 1, u64::MAX] {
-            check_refusal(MatmulOptions { side, seed: 1 }, "--side", side);
+    fn invalid_sizes_are_rejected() {
+        for side in [0, MAX_SIDE + 1, u64::MAX] {
+            check_rejected(MatmulOptions { side, seed: 1 }, "--side", side);
         }
     }
 
     #[test]
-    fn elements_reach_both_ends_and_no_further() {
+    fn elements_span_expected_range() {
         assert_eq!([element(0), element(u64::MAX)], [-1.0, 63.0 / 64.0]);
     }
 
     #[test]
-    fn a_wrong_bit_is_found() {
+    fn verify_detects_smallest_error() {
         let run = Matmul::new(MatmulOptions { side: 33, seed: 5 }).unwrap();
-        let [a, b] = [Factor::A, Factor::B].map(|factor| {
+        let [a, b] = [Operand::A, Operand::B].map(|operand| {
             let mut elements = vec![0.0; 33 * 33];
-            run.fill(factor, 0, &mut elements);
+            run.fill(operand, 0, &mut elements);
             elements
         });
         let mut product = vec![0.0; 33 * 33];
         kernel::multiply(&a, &b, 33, &mut product);
         assert!(run.verify(&a, &b, &product));
         for at in [0, 500, 33 * 33 - 1] {
-            let right = product[at];
+            let original = product[at];
             product[at] += 1.0 / 4096.0;
             assert!(!run.verify(&a, &b, &product), "element {at}");
-            product[at] = right;
+            product[at] = original;
         }
     }
 
     #[test]
-    fn any_number_of_threads_finds_the_same() {
+    fn result_is_independent_of_thread_count() {
         for side in [1, 2, 3, 4, 7, 8, 25, 64, 130] {
             let options = MatmulOptions { side, seed: 5 };
             check_threads(options);
-            let alone = Matmul::new(options).unwrap().serial();
-            assert_eq!(alone.is_verified, 1, "{options:?}");
+            let serial = Matmul::new(options).unwrap().serial();
+            assert_eq!(serial.is_verified, 1, "{options:?}");
         }
     }
 }

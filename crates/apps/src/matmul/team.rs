@@ -3,9 +3,9 @@
 
 use plurix::Result;
 use plurix::plain;
-use plurix::team::{Program, Region, Setup, Turn, Worker};
+use plurix::team::{Phase, Program, Region, Setup, Worker};
 
-use super::{Factor, Matmul, Outcome, kernel};
+use super::{Matmul, Operand, Outcome, kernel};
 
 /// Where the matrices are.
 #[plain]
@@ -33,27 +33,27 @@ impl Program for Matmul {
         worker: &mut Worker<'_>,
         &Matrices { a, b, product }: &Matrices,
         phase: u64,
-    ) -> Result<Turn<Outcome>> {
+    ) -> Result<Phase<Outcome>> {
         let side = self.side();
-        let rows = worker.part(side);
+        let rows = worker.chunk(side);
         let own = rows.start * side..rows.end * side;
         if phase < 2 {
-            let (factor, region) = [(Factor::A, a), (Factor::B, b)][phase as usize];
-            self.fill(factor, own.start, &mut worker.write(region, own)?);
-            return Ok(Turn::Next);
+            let (operand, region) = [(Operand::A, a), (Operand::B, b)][phase as usize];
+            self.fill(operand, own.start, &mut worker.write(region, own)?);
+            return Ok(Phase::Continue);
         }
         if phase == 2 {
             // The kernel does not read it in the order of its pages.
             worker.prefetch(b, 0..b.len())?;
             let (a, b) = (worker.read(a, own.clone())?, worker.read(b, 0..b.len())?);
             kernel::multiply(&a, &b, side, &mut worker.write(product, own)?);
-            return Ok(Turn::Next);
+            return Ok(Phase::Continue);
         }
 
-        let found = {
+        let outcome = {
             let (a, b) = (worker.read(a, own.clone())?, worker.read(b, 0..b.len())?);
             self.outcome(rows.start, &a, &b, &worker.read(product, own)?)
         };
-        Ok(Turn::Done(worker.reduce(found, Outcome::and)?))
+        Ok(Phase::Done(worker.reduce(outcome, Outcome::merge)?))
     }
 }

@@ -13,22 +13,22 @@ impl Digit {
     /// That of a number.
     #[inline]
     #[must_use]
-    pub fn of(self, key: u32) -> usize {
+    pub fn extract(self, key: u32) -> usize {
         (u64::from(key) >> self.shift) as usize & (self.radix - 1)
     }
 
     /// How many of the numbers have each value.
     #[must_use]
-    pub fn count(self, keys: &[u32]) -> Vec<u32> {
+    pub fn histogram(self, keys: &[u32]) -> Vec<u32> {
         let mut counts = vec![0; self.radix];
-        keys.iter().for_each(|key| counts[self.of(*key)] += 1);
+        keys.iter().for_each(|key| counts[self.extract(*key)] += 1);
         counts
     }
 
     /// The numbers in the order of the digit; equal ones stay in theirs. `counts` are those of the numbers.
     #[must_use]
     pub fn sort(self, keys: &[u32], counts: &[u32]) -> Vec<u32> {
-        let mut places: Vec<usize> = counts
+        let mut offsets: Vec<usize> = counts
             .iter()
             .scan(0, |end, count| {
                 Some(std::mem::replace(end, *end + *count as usize))
@@ -36,9 +36,9 @@ impl Digit {
             .collect();
         let mut sorted = vec![0; keys.len()];
         for key in keys {
-            let place = &mut places[self.of(*key)];
-            sorted[*place] = *key;
-            *place += 1;
+            let offset = &mut offsets[self.extract(*key)];
+            sorted[*offset] = *key;
+            *offset += 1;
         }
         sorted
     }
@@ -69,10 +69,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_find_their_places() {
+    fn keys_are_assigned_correct_offsets() {
         let digit = Digit { shift: 4, radix: 4 };
         let keys = [[0x35, 0x01, 0x12], [0x11, 0x30, 0x07]];
-        let counts = keys.map(|keys| digit.count(&keys));
+        let counts = keys.map(|keys| digit.histogram(&keys));
         assert_eq!(counts, [[1, 1, 0, 1], [1, 1, 0, 1]]);
         assert_eq!(digit.sort(&keys[0], &counts[0]), [0x01, 0x12, 0x35]);
         assert_eq!(starts(&counts.concat(), 4, 0), [0, 2, 4, 4]);

@@ -16,9 +16,9 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{BadOption, Checked, Possible, Report};
+use crate::app::{InvalidOption, Report, Validate, Validated};
 use crate::bank::SplitMix64;
-use crate::team::{Checksum, OptionProgram};
+use crate::team::{Checksum, SyntheticProgram};
 
 /// What a run computes.
 #[plain]
@@ -55,15 +55,15 @@ impl Default for RadixOptions {
 }
 
 /// A run that was found possible.
-pub type Radix = Checked<RadixOptions>;
+pub type Radix = Validated<RadixOptions>;
 
-impl Possible for RadixOptions {
-    fn check(&self) -> Result<(), BadOption> {
-        BadOption::check("--count", self.count, 1..=1 << 31)?;
-        BadOption::check("--below", self.below, 1..=1 << 32)?;
-        BadOption::check("--radix", self.radix, 16..=1 << 16)?;
+impl Validate for RadixOptions {
+    fn validate(&self) -> Result<(), InvalidOption> {
+        InvalidOption::check_range("--count", self.count, 1..=1 << 31)?;
+        InvalidOption::check_range("--below", self.below, 1..=1 << 32)?;
+        InvalidOption::check_range("--radix", self.radix, 16..=1 << 16)?;
         if !self.radix.is_power_of_two() {
-            return Err(BadOption::new("--radix", self.radix, "a power of two"));
+            return Err(InvalidOption::new("--radix", self.radix, "a power of two"));
         }
         Ok(())
     }
@@ -76,7 +76,7 @@ pub struct Outcome {
     /// Of the sorted numbers.
     pub checksum: u64,
     /// How many places hold a smaller number than the one before.
-    pub disorder: u64,
+    pub inversions: u64,
 }
 
 impl Radix {
@@ -102,21 +102,21 @@ impl Radix {
     /// Sets `keys` to the numbers from place `first` on.
     pub fn fill(&self, first: usize, keys: &mut [u32]) {
         let mut generator = SplitMix64::new(self.options().seed).skip(first as u64);
-        keys.fill_with(|| generator.below(self.options().below) as u32);
+        keys.fill_with(|| generator.next_below(self.options().below) as u32);
     }
 
     /// What is to be said of sorted numbers from place `first` on; `before` is the one before them.
     #[must_use]
     pub fn outcome(&self, first: usize, before: u32, keys: &[u32]) -> Outcome {
-        let (mut checksum, mut last, mut disorder) = (Checksum::default(), before, 0);
-        for (place, &key) in (first..).zip(keys) {
-            checksum.add(place, key.into());
-            disorder += u64::from(key < last);
+        let (mut checksum, mut last, mut inversions) = (Checksum::default(), before, 0);
+        for (index, &key) in (first..).zip(keys) {
+            checksum.add(index, key.into());
+            inversions += u64::from(key < last);
             last = key;
         }
         Outcome {
             checksum: checksum.finish(),
-            disorder,
+            inversions,
         }
     }
 }
@@ -124,15 +124,15 @@ impl Radix {
 impl Outcome {
     /// That of these numbers and others.
     #[must_use]
-    pub fn and(self, other: Self) -> Self {
+    pub fn merge(self, other: Self) -> Self {
         Self {
             checksum: Checksum::sum(self.checksum, other.checksum),
-            disorder: self.disorder + other.disorder,
+            inversions: self.inversions + other.inversions,
         }
     }
 }
 
-impl OptionProgram for Radix {
+impl SyntheticProgram for Radix {
     const NAME: &'static str = "radix";
 
     /// One to begin, two for each digit, and one to look at what was found.
@@ -148,9 +148,9 @@ impl OptionProgram for Radix {
         self.outcome(0, 0, &keys)
     }
 
-    fn report(&self, found: &Outcome) -> Report {
-        let mut report = Report::of(found.checksum).with("keys", self.options().count);
-        report.verified = Some(found.disorder == 0);
+    fn report(&self, outcome: &Outcome) -> Report {
+        let mut report = Report::with_checksum(outcome.checksum).with("keys", self.options().count);
+        report.verified = Some(outcome.inversions == 0);
         report
     }
 }
@@ -158,34 +158,20 @@ impl OptionProgram for Radix {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::team::app::tests::{check_refusal, check_threads};
+    use crate::team::app::tests::{check_rejected, check_threads};
 
     #[test]
-    fn impossible_options_are_refused() {
-        let possible = RadixOptions::default();
-        check_refusal(
-            RadixOptions {
-                count: 0,
-                ..possible
-            },
-            "--count",
-            0,
-        );
-        check_refusal(
-            RadixOptions {
-                below: 0,
-                ..possible
-            },
-            "--below",
-            0,
-        );
+    fn invalid_options_are_rejected() {
+        let valid = RadixOptions::default();
+        check_rejected(RadixOptions { count: 0, ..valid }, "--count", 0);
+        check_rejected(RadixOptions { below: 0, ..valid }, "--below", 0);
         for radix in [0, 8, 17, 1000, 1 << 17] {
-            check_refusal(RadixOptions { radix, ..possible }, "--radix", radix);
+            check_rejected(RadixOptions { radix, ..valid }, "--radix", radix);
         }
     }
 
     #[test]
-    fn any_number_of_threads_finds_the_same() {
+    fn result_is_independent_of_thread_count() {
         for (count, below, radix) in [
             (1, 1, 16),
             (7, 100, 16),
@@ -200,7 +186,7 @@ mod tests {
                 seed: 3,
             };
             check_threads(options);
-            assert_eq!(Radix::new(options).unwrap().serial().disorder, 0);
+            assert_eq!(Radix::new(options).unwrap().serial().inversions, 0);
         }
     }
 }

@@ -1,13 +1,13 @@
 //! The run by a team: two phases for each digit, between which the numbers change from one array to the other.
 
-use plurix::team::{Program, Region, Setup, Turn, Worker};
+use plurix::team::{Phase, Program, Region, Setup, Worker};
 use plurix::{Result, plain};
 
 use super::kernel::{Digit, starts};
 use super::{Outcome, Radix};
 
 /// Where a run of numbers will go is asked for so many runs before.
-const RUNS_AHEAD: usize = 16;
+const PREFETCH_BUCKETS: usize = 16;
 
 /// What the workers share.
 #[plain]
@@ -28,35 +28,40 @@ impl Program for Radix {
         })
     }
 
-    fn phase(&self, worker: &mut Worker<'_>, arrays: &Arrays, phase: u64) -> Result<Turn<Outcome>> {
-        let (own, radix) = (worker.part(self.keys()), self.radix());
+    fn phase(
+        &self,
+        worker: &mut Worker<'_>,
+        arrays: &Arrays,
+        phase: u64,
+    ) -> Result<Phase<Outcome>> {
+        let (own, radix) = (worker.chunk(self.keys()), self.radix());
         if phase == 0 {
             let mut keys = vec![0; own.len()];
             self.fill(own.start, &mut keys);
             worker.write_from(arrays.keys[0], own.start, &keys)?;
-            return Ok(Turn::Next);
+            return Ok(Phase::Continue);
         }
-        let step = (phase - 1) / 2;
-        let [from, to] = [step % 2, (step + 1) % 2].map(|at| arrays.keys[at as usize]);
-        if step == u64::from(self.digits()) {
-            let found = {
+        let pass = (phase - 1) / 2;
+        let [from, to] = [pass % 2, (pass + 1) % 2].map(|at| arrays.keys[at as usize]);
+        if pass == u64::from(self.digits()) {
+            let outcome = {
                 // The number before tells whether the first one is in its place.
                 let first = own.start.saturating_sub(1).min(own.end);
                 let keys = worker.read(from, first..own.end)?;
                 let (before, keys) = keys.split_at(own.start - first);
                 self.outcome(own.start, before.first().copied().unwrap_or(0), keys)
             };
-            return Ok(Turn::Done(worker.reduce(found, Outcome::and)?));
+            return Ok(Phase::Done(worker.reduce(outcome, Outcome::merge)?));
         }
         let digit = Digit {
-            shift: step as u32 * radix.ilog2(),
+            shift: pass as u32 * radix.ilog2(),
             radix,
         };
         let keys = worker.read(from, own)?;
-        let counts = digit.count(&keys);
+        let counts = digit.histogram(&keys);
         if phase % 2 == 1 {
             worker.write_from(arrays.counts, worker.index() * radix, &counts)?;
-            return Ok(Turn::Next);
+            return Ok(Phase::Continue);
         }
         let sorted = digit.sort(&keys, &counts);
         let starts = starts(
@@ -64,18 +69,18 @@ impl Program for Radix {
             radix,
             worker.index(),
         );
-        let places = starts.into_iter().zip(counts);
-        let places = places.map(|(start, count)| start..start + count as usize);
-        let places: Vec<_> = places.filter(|place| !place.is_empty()).collect();
+        let ranges = starts.into_iter().zip(counts);
+        let ranges = ranges.map(|(start, count)| start..start + count as usize);
+        let ranges: Vec<_> = ranges.filter(|range| !range.is_empty()).collect();
         let mut rest = &sorted[..];
-        for (at, place) in places.iter().enumerate() {
-            if let Some(next) = places.get(at + RUNS_AHEAD) {
+        for (at, range) in ranges.iter().enumerate() {
+            if let Some(next) = ranges.get(at + PREFETCH_BUCKETS) {
                 worker.prefetch(to, next.clone())?;
             }
-            let run;
-            (run, rest) = rest.split_at(place.len());
-            worker.write_from(to, place.start, run)?;
+            let bucket;
+            (bucket, rest) = rest.split_at(range.len());
+            worker.write_from(to, range.start, bucket)?;
         }
-        Ok(Turn::Next)
+        Ok(Phase::Continue)
     }
 }

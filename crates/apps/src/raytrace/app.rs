@@ -14,7 +14,7 @@
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
-use plurix::activity::{Activity, Done, Work};
+use plurix::task::{Done, Task, TaskContext};
 use plurix::team::Consistency;
 use plurix::{Ptr, Result, Station, Transaction, plain};
 use sha2::{Digest, Sha256};
@@ -22,11 +22,11 @@ use zerocopy::IntoBytes;
 
 use super::scene::{Camera, SceneHeader};
 use super::shared_scene::SharedScene;
-use super::team::{OwnedParts, TeamPicture};
+use super::team::{OwnedParts, TeamRaytrace};
 use super::{Canvas, Pixel, RenderOptions, Scene, Tile, balls, nff, obj, png, render_tile, tiles};
 use crate::app::{App, AppError, Progress, Report};
-use crate::output::{check_file, write_file};
-use crate::run::{self, Fingerprint, Run};
+use crate::atomic_file::{check_writable, write_file};
+use crate::run_record::{self, Fingerprint, RunRecord};
 
 /// Tiles spawned by one transaction.
 const SPAWN_BATCH: usize = 256;
@@ -100,16 +100,16 @@ pub struct Raytrace {
 
 /// What the heap holds of a run.
 #[plain]
-struct Picture {
+struct RenderRecord {
     fingerprint: Fingerprint,
     scene: SharedScene,
-    slots: Ptr<[Slot]>,
+    slots: Ptr<[TileSlot]>,
     options: RenderOptions,
     /// How many of the slots have their activity. The scene is complete before the first has.
     spawned: u64,
 }
 
-impl Run for Picture {
+impl RunRecord for RenderRecord {
     const NAME: &'static str = "raytrace";
 
     fn fingerprint(&self) -> Fingerprint {
@@ -119,7 +119,7 @@ impl Run for Picture {
 
 /// The place of a tile. Each has its own pixels, so that no two stations write to one page.
 #[plain]
-struct Slot {
+struct TileSlot {
     tile: Tile,
     pixels: Ptr<[Pixel]>,
     /// 1 once the pixels are there.
@@ -135,29 +135,29 @@ pub fn register(station: &mut Station) {
 struct RenderTile;
 
 #[plain]
-struct TileJob {
-    picture: Ptr<Picture>,
-    slot: Ptr<Slot>,
+struct TileArgs {
+    record: Ptr<RenderRecord>,
+    slot: Ptr<TileSlot>,
 }
 
-impl Activity for RenderTile {
+impl Task for RenderTile {
     const NAME: &'static str = "raytrace.tile";
-    type Argument = TileJob;
+    type Argument = TileArgs;
     type Output = ();
 
-    fn run(mut work: Work<'_, Self>, job: TileJob) -> Result<Done<Self>> {
+    fn run(mut work: TaskContext<'_, Self>, args: TileArgs) -> Result<Done<Self>> {
         let (slot, pixels) = work.transaction(|tx| {
-            let picture = tx.get(job.picture)?;
-            let slot = *tx.get(job.slot)?;
-            let scene = picture.scene.view(tx)?;
-            let pixels = render_tile(&scene, slot.tile, picture.options);
+            let record = tx.get(args.record)?;
+            let slot = *tx.get(args.slot)?;
+            let scene = record.scene.view(tx)?;
+            let pixels = render_tile(&scene, slot.tile, record.options);
             Ok((slot, pixels.map_err(|error| tx.abort(error))?))
         })?;
         work.complete(|tx| {
             tx.set_slice(slot.pixels, &pixels)?;
             tx.set(
-                job.slot,
-                Slot {
+                args.slot,
+                TileSlot {
                     is_rendered: 1,
                     ..slot
                 },
@@ -173,7 +173,7 @@ impl Raytrace {
             samples: options.samples,
             ..RenderOptions::default()
         };
-        render.check()?;
+        render.validate()?;
         let mut scene = load(&options)?;
         let camera = Camera {
             width: options.width.unwrap_or(scene.camera().width),
@@ -181,7 +181,7 @@ impl Raytrace {
             ..*scene.camera()
         };
         scene.set_camera(camera)?;
-        check_file(&options.out)?;
+        check_writable(&options.out)?;
         Ok(Self {
             scene,
             options: render,
@@ -192,7 +192,7 @@ impl Raytrace {
 
     fn fingerprint(&self) -> Fingerprint {
         let parts = self.scene.parts();
-        run::fingerprint([
+        run_record::fingerprint([
             self.options.as_bytes(),
             self.tile.as_bytes(),
             parts.header.as_bytes(),
@@ -207,9 +207,9 @@ impl Raytrace {
     }
 
     /// The same picture by a team.
-    pub(crate) fn on_team(&self) -> TeamPicture {
-        TeamPicture {
-            scene: OwnedParts::of(&self.scene.parts()),
+    pub(crate) fn team_program(&self) -> TeamRaytrace {
+        TeamRaytrace {
+            scene: OwnedParts::copy_from(&self.scene.parts()),
             options: self.options,
             tile: self.tile,
             // The station that writes it may stand elsewhere in the tree of files.
@@ -253,14 +253,14 @@ fn load(options: &Options) -> Result<Scene, AppError> {
 
 impl App for Raytrace {
     fn root(&self) -> &'static str {
-        Picture::NAME
+        RenderRecord::NAME
     }
 
     fn setup(&mut self, station: &mut Station) -> Result<(), AppError> {
         let (parts, tiles) = (self.scene.parts(), self.tiles());
         let fingerprint = self.fingerprint();
-        let (ptr, picture) = run::open(station, fingerprint, |tx| {
-            Ok(Picture {
+        let (ptr, record) = run_record::open(station, fingerprint, |tx| {
+            Ok(RenderRecord {
                 fingerprint,
                 scene: SharedScene::allocate(tx, &parts)?,
                 slots: tx.alloc_slice(tiles.len())?,
@@ -268,17 +268,17 @@ impl App for Raytrace {
                 spawned: 0,
             })
         })?;
-        if picture.spawned == 0 {
-            picture.scene.fill(station, &parts)?;
+        if record.spawned == 0 {
+            record.scene.fill(station, &parts)?;
         }
-        while station.transaction(|tx| spawn_some(tx, ptr, &tiles))? {}
+        while station.transaction(|tx| spawn_batch(tx, ptr, &tiles))? {}
         Ok(())
     }
 
     fn progress(&mut self, station: &mut Station) -> Result<Progress, AppError> {
-        run::check_failures(station)?;
+        run_record::check_failures(station)?;
         Ok(station.transaction(|tx| {
-            let slots = tx.get(run::find::<Picture>(tx)?.slots)?;
+            let slots = tx.get(run_record::find::<RenderRecord>(tx)?.slots)?;
             let done = slots.iter().filter(|slot| slot.is_rendered != 0).count() as u64;
             Ok(Progress {
                 done,
@@ -292,7 +292,9 @@ impl App for Raytrace {
         station.latest()?;
         let camera = self.scene.camera();
         let Some(canvas) = station.transaction(|tx| assemble(tx, camera))? else {
-            return Err(AppError::Unfinished { app: Picture::NAME });
+            return Err(AppError::Unfinished {
+                app: RenderRecord::NAME,
+            });
         };
         self.write(&canvas)?;
         let digest = Sha256::digest(canvas.pixels().as_flattened());
@@ -315,8 +317,12 @@ pub(super) fn report(out: &Path, tile: u32, header: &SceneHeader, digest: [u8; 3
 }
 
 /// Spawns the activities of the next tiles; returns whether there may be more.
-fn spawn_some(tx: &mut Transaction<'_>, picture: Ptr<Picture>, tiles: &[Tile]) -> Result<bool> {
-    let Picture { slots, spawned, .. } = *tx.get(picture)?;
+fn spawn_batch(
+    tx: &mut Transaction<'_>,
+    record: Ptr<RenderRecord>,
+    tiles: &[Tile],
+) -> Result<bool> {
+    let RenderRecord { slots, spawned, .. } = *tx.get(record)?;
     let batch = tiles
         .iter()
         .enumerate()
@@ -324,26 +330,26 @@ fn spawn_some(tx: &mut Transaction<'_>, picture: Ptr<Picture>, tiles: &[Tile]) -
         .take(SPAWN_BATCH);
     let spawning = batch.len() as u64;
     for (index, &tile) in batch {
-        let slot = run::element(slots, index)?;
+        let slot = run_record::element(slots, index)?;
         let pixels = tx.alloc_slice(tile.pixels())?;
         tx.set(
             slot,
-            Slot {
+            TileSlot {
                 tile,
                 pixels,
                 is_rendered: 0,
             },
         )?;
-        tx.spawn::<RenderTile>(TileJob { picture, slot })?;
+        tx.spawn::<RenderTile>(TileArgs { record, slot })?;
     }
-    tx.get_mut(picture)?.spawned += spawning;
+    tx.get_mut(record)?.spawned += spawning;
     Ok(spawning > 0)
 }
 
 /// Puts the image together; `None` if a tile is missing.
 fn assemble(tx: &Transaction<'_>, camera: &Camera) -> Result<Option<Canvas>> {
     let mut canvas = Canvas::new(camera.width, camera.height);
-    for slot in tx.get(run::find::<Picture>(tx)?.slots)? {
+    for slot in tx.get(run_record::find::<RenderRecord>(tx)?.slots)? {
         if slot.is_rendered == 0 {
             return Ok(None);
         }

@@ -8,15 +8,15 @@
 use super::builder::{Scene, SceneBuilder};
 use super::scene::{Camera, Material};
 use super::vector::{Vec3, vec3};
-use crate::app::BadOption;
+use crate::app::InvalidOption;
 
 /// The largest size: 66,430 spheres.
-pub const SIZE_MAX: u32 = 5;
+pub const MAX_SIZE: u32 = 5;
 
 /// The sphereflake with `size` generations of spheres upon the first, 1 + 9 + … + 9^`size` in all.
 /// The original's number of objects counts the square, too: 7,382 for size 4.
-pub fn scene(size: u32) -> Result<Scene, BadOption> {
-    BadOption::check("--size", size, 0..=SIZE_MAX)?;
+pub fn scene(size: u32) -> Result<Scene, InvalidOption> {
+    InvalidOption::check_range("--size", size, 0..=MAX_SIZE)?;
     let camera = Camera {
         from: vec3(2.1, 1.3, 1.7),
         at: vec3(0.0, 0.0, 0.0),
@@ -35,7 +35,7 @@ pub fn scene(size: u32) -> Result<Scene, BadOption> {
         scene.light(position, Vec3::splat(1.0 / 3.0_f64.sqrt()));
     }
     scene.material(Material {
-        colour: vec3(1.0, 0.75, 0.33),
+        color: vec3(1.0, 0.75, 0.33),
         ..Material::default()
     });
     let corner = |x, y| vec3(x, y, -0.5);
@@ -46,18 +46,18 @@ pub fn scene(size: u32) -> Result<Scene, BadOption> {
         corner(12.0, -12.0),
     ]);
     scene.material(Material {
-        colour: vec3(1.0, 0.9, 0.7),
+        color: vec3(1.0, 0.9, 0.7),
         diffuse: 0.5,
-        highlight: 0.5,
-        shine: 45.2776,
+        specular: 0.5,
+        shininess: 45.2776,
         reflection: 0.5,
         ..Material::default()
     });
-    grow(
+    add_flake(
         &mut scene,
         &directions(),
         Ball {
-            centre: vec3(0.0, 0.0, 0.0),
+            center: vec3(0.0, 0.0, 0.0),
             radius: 0.5,
             top: UP,
         },
@@ -70,25 +70,25 @@ const UP: Vec3 = vec3(0.0, 0.0, 1.0);
 
 /// A sphere, and the direction away from the one it sits on.
 struct Ball {
-    centre: Vec3,
+    center: Vec3,
     radius: f64,
     top: Vec3,
 }
 
-fn grow(scene: &mut SceneBuilder, directions: &[Vec3; 9], ball: Ball, generations: u32) {
-    scene.sphere(ball.centre, ball.radius);
+fn add_flake(scene: &mut SceneBuilder, directions: &[Vec3; 9], ball: Ball, generations: u32) {
+    scene.sphere(ball.center, ball.radius);
     if generations == 0 {
         return;
     }
     let radius = ball.radius * (1.0 / 3.0);
     for &direction in directions {
-        let top = turn_up_to(ball.top, direction);
-        let centre = ball.centre + top * (ball.radius + radius);
-        grow(
+        let top = rotate_up_to(ball.top, direction);
+        let center = ball.center + top * (ball.radius + radius);
+        add_flake(
             scene,
             directions,
             Ball {
-                centre,
+                center,
                 radius,
                 top,
             },
@@ -107,17 +107,17 @@ fn directions() -> [Vec3; 9] {
         vec3(cosine, sine, 0.0),
         vec3(sine, cosine, 0.0),
     ];
-    let third = |v: Vec3| {
+    let rotate_120 = |v: Vec3| {
         let (cosine, sine) = (-0.5, root_3 * 0.5);
         vec3(v.x * cosine - v.y * sine, v.x * sine + v.y * cosine, v.z)
     };
-    let (second, last) = (trio.map(third), trio.map(third).map(third));
+    let (second, last) = (trio.map(rotate_120), trio.map(rotate_120).map(rotate_120));
     std::array::from_fn(|i| [trio, second, last][i / 3][i % 3])
 }
 
 /// `v` after the shortest rotation that takes [`UP`] to `top`; half a turn about the y axis if they
 /// are opposite (Rodrigues' formula).
-fn turn_up_to(top: Vec3, v: Vec3) -> Vec3 {
+fn rotate_up_to(top: Vec3, v: Vec3) -> Vec3 {
     let cosine = top.z;
     if cosine < -1.0 + 1e-9 {
         return vec3(-v.x, v.y, -v.z);
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_size_has_the_spheres_of_the_original() {
+    fn sphere_counts_match_spd() {
         for (size, spheres) in [(0, 1), (1, 10), (2, 91), (3, 820), (4, 7381), (5, 66430)] {
             let scene = scene(size).unwrap();
             let parts = scene.parts();
@@ -142,12 +142,12 @@ mod tests {
             );
             assert_eq!(parts.lights.len(), 3);
         }
-        assert_eq!(scene(6).unwrap_err().found, "6");
+        assert_eq!(scene(6).unwrap_err().value, "6");
     }
 
     /// The first generation as the original prints it.
     #[test]
-    fn the_first_generation_sits_where_the_original_puts_it() {
+    fn first_level_positions_match_spd() {
         let scene = scene(1).unwrap();
         for (x, y, z) in [
             (0.272166, 0.272166, 0.544331),
@@ -164,18 +164,18 @@ mod tests {
             let spheres = scene.parts().spheres;
             let near = spheres
                 .iter()
-                .filter(|s| (s.centre - expected).magnitude() < 1e-5);
+                .filter(|s| (s.center - expected).max_abs() < 1e-5);
             assert_eq!(near.count(), 1, "{expected:?}");
         }
     }
 
     #[test]
-    fn rotation_takes_up_to_the_top_and_keeps_lengths() {
+    fn rotation_maps_up_to_top_and_preserves_length() {
         for top in directions().into_iter().chain([UP, -UP]) {
-            assert!((turn_up_to(top, UP) - top).magnitude() < 1e-12);
+            assert!((rotate_up_to(top, UP) - top).max_abs() < 1e-12);
             for v in directions() {
-                assert!((turn_up_to(top, v).length() - 1.0).abs() < 1e-12);
-                assert!((turn_up_to(top, v).dot(top) - v.dot(UP)).abs() < 1e-12);
+                assert!((rotate_up_to(top, v).length() - 1.0).abs() < 1e-12);
+                assert!((rotate_up_to(top, v).dot(top) - v.dot(UP)).abs() < 1e-12);
             }
         }
     }

@@ -45,10 +45,10 @@ impl SceneBuilder {
     }
 
     /// Adds a sphere.
-    pub fn sphere(&mut self, centre: Vec3, radius: f64) {
+    pub fn sphere(&mut self, center: Vec3, radius: f64) {
         let material = self.current_material();
         self.spheres.push(Sphere {
-            centre,
+            center,
             radius,
             material,
             reserved: [0; 3],
@@ -97,7 +97,7 @@ impl SceneBuilder {
     }
 
     /// Adds a white light at the camera if there is none, because nothing would be seen.
-    pub fn light_if_dark(&mut self) {
+    pub fn add_default_light(&mut self) {
         if self.lights.is_empty() {
             self.light(self.camera.from, Vec3::splat(1.0));
         }
@@ -158,7 +158,7 @@ impl SceneBuilder {
         }
         let mut normals = normals
             .unwrap_or([face; 3])
-            .map(|n| n.unit().unwrap_or_default());
+            .map(|n| n.normalize().unwrap_or_default());
         // The outside is decided by the order of the corners; files decide it by the normals.
         if face.dot(normals[0] + normals[1] + normals[2]) < 0.0 {
             corners.swap(1, 2);

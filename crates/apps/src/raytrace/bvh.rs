@@ -8,11 +8,11 @@ use super::vector::Vec3;
 /// Candidate places for a split along an axis.
 const BINS: usize = 16;
 /// The most primitives of a leaf, unless the heuristic is spent.
-const LEAF_MAX: usize = 4;
+const MAX_LEAF_ITEMS: usize = 4;
 /// Cost of visiting a node, in units of testing a primitive.
 const NODE_COST: f64 = 1.0;
 /// From this depth on, splits halve the count, so that the depth stays bounded whatever the scene.
-const HALVE_DEPTH: usize = TREE_DEPTH_MAX - (2 * ITEMS_MAX).ilog2() as usize - 1;
+const MEDIAN_SPLIT_DEPTH: usize = TREE_DEPTH_MAX - (2 * ITEMS_MAX).ilog2() as usize - 1;
 
 type Bounds = (Vec3, Vec3);
 
@@ -20,7 +20,7 @@ type Bounds = (Vec3, Vec3);
 #[derive(Clone, Copy)]
 struct Item {
     bounds: Bounds,
-    centre: Vec3,
+    center: Vec3,
     is_sphere: bool,
     index: u32,
 }
@@ -46,7 +46,7 @@ pub(super) fn build(spheres: &mut Vec<Sphere>, triangles: &mut Vec<Triangle>) ->
         spheres: Vec::with_capacity(spheres.len()),
         triangles: Vec::with_capacity(triangles.len()),
     };
-    tree.grow(&mut items, 0);
+    tree.push_subtree(&mut items, 0);
     let Tree {
         nodes,
         spheres: sorted_spheres,
@@ -60,8 +60,8 @@ pub(super) fn build(spheres: &mut Vec<Sphere>, triangles: &mut Vec<Triangle>) ->
 
 /// Least and greatest coordinates of a sphere.
 pub(super) fn sphere_bounds(sphere: &Sphere) -> Bounds {
-    let reach = Vec3::splat(sphere.radius);
-    (sphere.centre - reach, sphere.centre + reach)
+    let radius = Vec3::splat(sphere.radius);
+    (sphere.center - radius, sphere.center + radius)
 }
 
 /// Least and greatest coordinates of a triangle.
@@ -71,10 +71,10 @@ pub(super) fn triangle_bounds(triangle: &Triangle) -> Bounds {
 }
 
 fn item(bounds: Bounds, is_sphere: bool, index: usize) -> Item {
-    let centre = (bounds.0 + bounds.1) * 0.5;
+    let center = (bounds.0 + bounds.1) * 0.5;
     Item {
         bounds,
-        centre,
+        center,
         is_sphere,
         index: index as u32,
     }
@@ -89,10 +89,10 @@ struct Tree<'a> {
 
 impl Tree<'_> {
     /// Appends the subtree of `items`, which are at least one.
-    fn grow(&mut self, items: &mut [Item], depth: usize) {
+    fn push_subtree(&mut self, items: &mut [Item], depth: usize) {
         let bounds = union(items.iter().map(|item| item.bounds));
         // Rounding must not let a ray pass between a box and what touches its side.
-        let margin = Vec3::splat((bounds.0.magnitude() + bounds.1.magnitude()) * 1e-14);
+        let margin = Vec3::splat((bounds.0.max_abs() + bounds.1.max_abs()) * 1e-14);
         let at = self.nodes.len();
         self.nodes.push(Node {
             min: bounds.0 - margin,
@@ -106,16 +106,19 @@ impl Tree<'_> {
         match split(items, bounds, depth) {
             Some(middle) => {
                 let (left, right) = items.split_at_mut(middle);
-                self.grow(left, depth + 1);
+                self.push_subtree(left, depth + 1);
                 self.nodes[at].right = self.nodes.len() as u32;
-                self.grow(right, depth + 1);
+                self.push_subtree(right, depth + 1);
             }
-            None => self.fill(at, items),
+            None => self.fill_leaf(at, items),
         }
     }
 
-    fn fill(&mut self, leaf: usize, items: &[Item]) {
-        assert!(items.len() <= LEAF_MAX, "a leaf's counts are small numbers");
+    fn fill_leaf(&mut self, leaf: usize, items: &[Item]) {
+        assert!(
+            items.len() <= MAX_LEAF_ITEMS,
+            "a leaf's counts are small numbers"
+        );
         for item in items {
             if item.is_sphere {
                 self.spheres.push(self.from.0[item.index as usize]);
@@ -134,18 +137,18 @@ fn split(items: &mut [Item], bounds: Bounds, depth: usize) -> Option<usize> {
     if items.len() == 1 {
         return None;
     }
-    let centres = union(items.iter().map(|item| (item.centre, item.centre)));
-    let extent = (centres.1 - centres.0).array();
+    let centers = union(items.iter().map(|item| (item.center, item.center)));
+    let extent = (centers.1 - centers.0).to_array();
     let axis = (0..3).max_by(|&a, &b| extent[a].total_cmp(&extent[b]))?;
-    if depth < HALVE_DEPTH && extent[axis] > 0.0 {
+    if depth < MEDIAN_SPLIT_DEPTH && extent[axis] > 0.0 {
         let bins = Bins {
             axis,
-            start: centres.0.array()[axis],
+            start: centers.0.to_array()[axis],
             extent: extent[axis],
         };
         let (boundary, cost) = bins.best_split(items);
         let split_cost = NODE_COST + cost / half_area(bounds);
-        if items.len() <= LEAF_MAX && items.len() as f64 <= split_cost {
+        if items.len() <= MAX_LEAF_ITEMS && items.len() as f64 <= split_cost {
             return None;
         }
         let middle = partition(items, |item| bins.bin(item) < boundary);
@@ -153,13 +156,15 @@ fn split(items: &mut [Item], bounds: Bounds, depth: usize) -> Option<usize> {
             return Some(middle);
         }
     }
-    if items.len() <= LEAF_MAX {
+    if items.len() <= MAX_LEAF_ITEMS {
         return None;
     }
     let middle = items.len() / 2;
     items.select_nth_unstable_by(middle, |a, b| {
-        let place = |item: &Item| item.centre.array()[axis];
-        place(a).total_cmp(&place(b)).then(a.index.cmp(&b.index))
+        let position = |item: &Item| item.center.to_array()[axis];
+        position(a)
+            .total_cmp(&position(b))
+            .then(a.index.cmp(&b.index))
     });
     Some(middle)
 }
@@ -173,8 +178,8 @@ struct Bins {
 
 impl Bins {
     fn bin(&self, item: &Item) -> usize {
-        let place = (item.centre.array()[self.axis] - self.start) / self.extent;
-        ((place * BINS as f64) as usize).min(BINS - 1)
+        let position = (item.center.to_array()[self.axis] - self.start) / self.extent;
+        ((position * BINS as f64) as usize).min(BINS - 1)
     }
 
     /// The first bin of the right child, and the children's counts weighted by their areas.
@@ -250,27 +255,27 @@ mod tests {
     }
 
     #[test]
-    fn coinciding_items_still_make_a_tree() {
+    fn coincident_primitives_build_valid_tree() {
         let mut builder = SceneBuilder::new(Camera::default(), Vec3::default());
         for _ in 0..1000 {
             builder.sphere(vec3(1.0, 2.0, 3.0), 0.5);
         }
-        assert!(check(builder) > 1000 / LEAF_MAX);
+        assert!(check(builder) > 1000 / MAX_LEAF_ITEMS);
     }
 
     /// Each coordinate dwarfs all smaller ones, so that every split by area cuts off one item.
     #[test]
-    fn lopsided_scenes_stay_within_the_depth() {
+    fn skewed_scene_respects_depth_limit() {
         let mut builder = SceneBuilder::new(Camera::default(), Vec3::default());
         for step in 0..3000 {
-            let place = libm::pow(10.0, 11.0 - f64::from(step) / 10.0);
-            builder.sphere(vec3(place, 0.0, 0.0), place * 1e-3);
+            let position = libm::pow(10.0, 11.0 - f64::from(step) / 10.0);
+            builder.sphere(vec3(position, 0.0, 0.0), position * 1e-3);
         }
         check(builder);
     }
 
     #[test]
-    fn an_empty_scene_has_no_tree() {
+    fn empty_scene_has_no_nodes() {
         assert_eq!(check(SceneBuilder::default()), 0);
     }
 }

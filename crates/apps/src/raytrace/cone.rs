@@ -9,7 +9,7 @@ const SIDES: u32 = 64;
 /// A circle about the axis of a cone.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rim {
-    pub(super) centre: Vec3,
+    pub(super) center: Vec3,
     pub(super) radius: f64,
 }
 
@@ -19,18 +19,18 @@ pub(super) type Vertex = (Vec3, Vec3);
 /// The triangles of the open side between two rims, outside to the front; `None` if the rims do not
 /// span one (same centre, both radii zero, or anything not finite).
 pub(super) fn tessellate(base: Rim, apex: Rim) -> Option<Vec<[Vertex; 3]>> {
-    let along = apex.centre - base.centre;
-    let axis = along.unit()?;
+    let along = apex.center - base.center;
+    let axis = along.normalize()?;
     if !(base.radius >= 0.0 && apex.radius >= 0.0 && base.radius + apex.radius > 0.0) {
         return None;
     }
-    let (u, v) = across(axis)?;
+    let (u, v) = perpendicular_basis(axis)?;
     let slope = (base.radius - apex.radius) / along.length();
     let spoke = |side: u32| {
         let angle = std::f64::consts::TAU * f64::from(side % SIDES) / f64::from(SIDES);
         let direction = u * libm::cos(angle) + v * libm::sin(angle);
         let normal = direction + axis * slope;
-        let on = |rim: Rim| (rim.centre + direction * rim.radius, normal);
+        let on = |rim: Rim| (rim.center + direction * rim.radius, normal);
         (on(base), on(apex))
     };
     let mut triangles = Vec::with_capacity(2 * SIDES as usize);
@@ -47,13 +47,13 @@ pub(super) fn tessellate(base: Rim, apex: Rim) -> Option<Vec<[Vertex; 3]>> {
 }
 
 /// Two directions that are perpendicular to `axis` and to each other, right-handed with it.
-pub(super) fn across(axis: Vec3) -> Option<(Vec3, Vec3)> {
+pub(super) fn perpendicular_basis(axis: Vec3) -> Option<(Vec3, Vec3)> {
     let helper = if axis.x.abs() < 0.5 {
         vec3(1.0, 0.0, 0.0)
     } else {
         vec3(0.0, 1.0, 0.0)
     };
-    let u = axis.cross(helper).unit()?;
+    let u = axis.cross(helper).normalize()?;
     Some((u, axis.cross(u)))
 }
 
@@ -62,14 +62,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn triangles_face_outward_and_keep_to_the_rims() {
+    fn triangles_face_outward_with_vertices_on_rims() {
         let base = Rim {
-            centre: vec3(1.0, 2.0, 3.0),
+            center: vec3(1.0, 2.0, 3.0),
             radius: 2.0,
         };
         for radius in [2.0, 1.0, 0.0] {
             let apex = Rim {
-                centre: vec3(1.0, 2.0, 7.0),
+                center: vec3(1.0, 2.0, 7.0),
                 radius,
             };
             let triangles = tessellate(base, apex).unwrap();
@@ -84,9 +84,9 @@ mod tests {
     }
 
     #[test]
-    fn rims_that_span_nothing_give_nothing() {
+    fn degenerate_cones_are_rejected() {
         let rim = |z, radius| Rim {
-            centre: vec3(0.0, 0.0, z),
+            center: vec3(0.0, 0.0, z),
             radius,
         };
         for (base, apex) in [

@@ -42,7 +42,7 @@ mod view;
 pub use app::{Options, Raytrace, register};
 pub use builder::{Scene, SceneBuilder};
 pub use render::{RenderOptions, render_tile};
-pub(crate) use team::TeamPicture;
+pub(crate) use team::TeamRaytrace;
 pub use tile::{Canvas, Pixel, Tile, tiles};
 pub use vector::Vec3;
 pub use view::{SceneError, SceneParts, SceneView};
@@ -73,7 +73,7 @@ pub enum LoadError {
     },
     /// The text follows the format, but describes something impossible.
     #[error("{file}:{line}: {item}: {rule}")]
-    Meaning {
+    Invalid {
         /// The file, as it was named.
         file: String,
         /// The line where the description begins, from 1.

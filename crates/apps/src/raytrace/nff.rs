@@ -69,7 +69,7 @@ impl<'a, I: Iterator<Item = (usize, &'a str)>> Parser<'a, I> {
             match word {
                 "v" => self.viewpoint()?,
                 "b" => {
-                    let background = self.colour()?;
+                    let background = self.color()?;
                     self.scene.set_background(background);
                 }
                 "l" => self.light()?,
@@ -85,11 +85,11 @@ impl<'a, I: Iterator<Item = (usize, &'a str)>> Parser<'a, I> {
             return Err(self.syntax("a viewpoint (v)", None));
         }
         let strength = 1.0 / (self.lights.len() as f64).sqrt();
-        for (position, colour) in self.lights {
+        for (position, color) in self.lights {
             self.scene
-                .light(position, colour.unwrap_or(Vec3::splat(strength)));
+                .light(position, color.unwrap_or(Vec3::splat(strength)));
         }
-        self.scene.light_if_dark();
+        self.scene.add_default_light();
         let file = self.file.to_owned();
         self.scene
             .build()
@@ -132,33 +132,29 @@ impl<'a, I: Iterator<Item = (usize, &'a str)>> Parser<'a, I> {
     fn light(&mut self) -> Result<(), LoadError> {
         let position = self.point()?;
         // The colour is optional, and told from the next entity by standing on the same line.
-        let has_colour = self
+        let has_color = self
             .words
             .peek()
             .is_some_and(|&(next, _)| next == self.line);
-        let colour = if has_colour {
-            Some(self.colour()?)
-        } else {
-            None
-        };
-        self.lights.push((position, colour));
+        let color = if has_color { Some(self.color()?) } else { None };
+        self.lights.push((position, color));
         Ok(())
     }
 
     fn fill(&mut self) -> Result<(), LoadError> {
         let line = self.line;
-        let colour = self.colour()?;
+        let color = self.color()?;
         let diffuse = self.number("the diffuse coefficient")?;
         let specular = self.number("the specular coefficient")?;
         let shine = self.number("the Phong exponent")?;
         let transmission = self.number("the transmittance")?;
         let refraction_index = self.number("the index of refraction")?;
         let material = Material {
-            colour,
+            color,
             ambient: 0.0,
             diffuse,
-            highlight: specular,
-            shine,
+            specular: specular,
+            shininess: shine,
             reflection: specular,
             transmission,
             refraction_index,
@@ -173,10 +169,10 @@ impl<'a, I: Iterator<Item = (usize, &'a str)>> Parser<'a, I> {
     fn cone(&mut self) -> Result<(), LoadError> {
         let line = self.line;
         let mut rim = || {
-            let centre = self.point()?;
+            let center = self.point()?;
             // A negative radius asks for the inside, which is seen anyway.
             Ok(Rim {
-                centre,
+                center,
                 radius: self.number("a radius")?.abs(),
             })
         };
@@ -192,11 +188,11 @@ impl<'a, I: Iterator<Item = (usize, &'a str)>> Parser<'a, I> {
 
     fn sphere(&mut self) -> Result<(), LoadError> {
         let line = self.line;
-        let centre = self.point()?;
+        let center = self.point()?;
         // A negative radius asks for the inside, which is seen anyway.
         let radius = self.number("a radius")?.abs();
         self.ensure(line, "sphere", radius > 0.0, "the radius must not be 0")?;
-        self.scene.sphere(centre, radius);
+        self.scene.sphere(center, radius);
         Ok(())
     }
 
@@ -229,18 +225,18 @@ impl<'a, I: Iterator<Item = (usize, &'a str)>> Parser<'a, I> {
         Ok(vec3(x, y, self.number("a z coordinate")?))
     }
 
-    fn colour(&mut self) -> Result<Vec3, LoadError> {
+    fn color(&mut self) -> Result<Vec3, LoadError> {
         let red = self.number("a red component")?;
         let green = self.number("a green component")?;
-        let colour = vec3(red, green, self.number("a blue component")?);
-        let in_range = colour.all(|component| (0.0..=COEFFICIENT_MAX).contains(&component));
+        let color = vec3(red, green, self.number("a blue component")?);
+        let in_range = color.all(|component| (0.0..=COEFFICIENT_MAX).contains(&component));
         self.ensure(
             self.line,
             "colour",
             in_range,
             "its components must be 0 to 1e6",
         )?;
-        Ok(colour)
+        Ok(color)
     }
 
     fn number(&mut self, expected: &'static str) -> Result<f64, LoadError> {
@@ -285,7 +281,7 @@ impl<'a, I: Iterator<Item = (usize, &'a str)>> Parser<'a, I> {
         if holds {
             return Ok(());
         }
-        Err(LoadError::Meaning {
+        Err(LoadError::Invalid {
             file: self.file.to_owned(),
             line,
             item,
@@ -321,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn every_entity_is_read() {
+    fn parses_every_entity() {
         let scene = parse_str(&format!(
             "# comment\n{VIEW}b 0.1 0.2 0.3\nl 1 2 3\nl 4 5 6 0.5 0.6 0.7\n\
              f 1 0.5 0.25 0.8 0.1 20 0.3 1.5 # trailing comment\n\
@@ -346,25 +342,25 @@ mod tests {
         assert_eq!(parts.triangles.len(), 2 + 1 + 64);
         let glass = parts.materials[0];
         assert_eq!(
-            (glass.diffuse, glass.shine, glass.refraction_index),
+            (glass.diffuse, glass.shininess, glass.refraction_index),
             (0.8, 20.0, 1.5)
         );
         assert_eq!(
-            (glass.highlight, glass.reflection, glass.transmission),
+            (glass.specular, glass.reflection, glass.transmission),
             (0.1, 0.1, 0.3)
         );
     }
 
     #[test]
-    fn a_file_without_lights_or_materials_still_shows_something() {
+    fn missing_lights_and_materials_get_defaults() {
         let scene = parse_str(&format!("{VIEW}s 0 0 0 1")).unwrap();
         assert_eq!(scene.parts().lights[0].position, vec3(0.0, 0.0, 9.0));
         assert_eq!(scene.parts().materials, [Material::default()]);
     }
 
     #[test]
-    fn broken_syntax_is_named_with_its_line_and_what_was_expected() {
-        for (text, at, what, instead) in [
+    fn syntax_errors_report_line_and_expected_token() {
+        for (text, at, what, actual) in [
             ("", 1, "a viewpoint (v)", "the end of the file"),
             ("\n\nx", 3, "one of v, b, l, f, c, s, p, pp", "'x'"),
             ("v\nfrom 1 2", 2, "a z coordinate", "the end of the file"),
@@ -400,7 +396,7 @@ mod tests {
                     found,
                 }) => {
                     assert_eq!(file, "a.nff");
-                    assert_eq!((line, expected, &*found), (at, what, instead), "{text:?}");
+                    assert_eq!((line, expected, &*found), (at, what, actual), "{text:?}");
                 }
                 other => panic!("{text:?} gave {other:?}"),
             }
@@ -408,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn impossible_things_are_named_with_their_line() {
+    fn invalid_objects_report_their_line() {
         for (text, at, what) in [
             ("\ns 0 0 0 0", 2, "sphere"),
             ("c\n0 0 0 1\n0 0 0 1", 1, "cone"),
@@ -419,7 +415,7 @@ mod tests {
             ("b 0 -1 0", 1, "colour"),
         ] {
             match parse_str(text) {
-                Err(LoadError::Meaning { line, item, .. }) => {
+                Err(LoadError::Invalid { line, item, .. }) => {
                     assert_eq!((line, item), (at, what), "{text:?}");
                 }
                 other => panic!("{text:?} gave {other:?}"),
@@ -434,28 +430,28 @@ mod tests {
             ("resolution 8 6", "resolution 0 6"),
             ("resolution 8 6", "resolution 8 4000000000"),
         ] {
-            let answer = parse_str(&VIEW.replace(from, to));
+            let result = parse_str(&VIEW.replace(from, to));
             assert!(
-                matches!(answer, Err(LoadError::Viewpoint { line: 1, .. })),
+                matches!(result, Err(LoadError::Viewpoint { line: 1, .. })),
                 "{to}"
             );
         }
     }
 
     #[test]
-    fn a_missing_file_is_named() {
+    fn missing_file_error_contains_path() {
         let error = load(Path::new("/nonexistent/scene.nff")).unwrap_err();
         assert!(matches!(error, LoadError::Read { file, .. } if file.ends_with("scene.nff")));
     }
 
     proptest! {
         #[test]
-        fn no_bytes_make_it_panic(bytes: Vec<u8>) {
+        fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>) {
             let _ = parse("a.nff", &bytes);
         }
 
         #[test]
-        fn no_words_make_it_panic(
+        fn arbitrary_tokens_do_not_panic(
             words in prop::collection::vec(
                 prop::sample::select(vec![
                     "v", "from", "at", "up", "angle", "hither", "resolution", "b", "l", "f", "c",

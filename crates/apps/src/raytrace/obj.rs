@@ -19,7 +19,7 @@ const BACKGROUND: Vec3 = vec3(0.75, 0.8, 0.85);
 /// Reads the file at `path`. Surfaces without material, and all surfaces if the library of materials
 /// does not exist, are light grey.
 pub fn load(path: &Path) -> Result<Scene, LoadError> {
-    let text = std::fs::read(path).map_err(|source| unreadable(path, source))?;
+    let text = std::fs::read(path).map_err(|source| read_error(path, source))?;
     parse(path, &text, |library| std::fs::read(library))
 }
 
@@ -38,23 +38,23 @@ pub fn parse(
         ..LoadOptions::default()
     };
     // The reader passes on no errors but its own.
-    let fault = Cell::new(None);
+    let library_error = Cell::new(None);
     let library = |name: &Path| {
         let path = path.with_file_name(name);
         let text = match open(&path) {
             Err(source) if source.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-            text => text.map_err(|source| unreadable(&path, source)),
+            text => text.map_err(|source| read_error(&path, source)),
         };
-        let read = text.and_then(|text| read(&path, &text, |rest| tobj::load_mtl_buf(rest)));
+        let read = text.and_then(|text| run_parser(&path, &text, |rest| tobj::load_mtl_buf(rest)));
         read.map_err(|error| {
-            fault.set(Some(error));
+            library_error.set(Some(error));
             tobj::LoadError::GenericFailure
         })
     };
-    let read = read(path, text, |rest| {
+    let read = run_parser(path, text, |rest| {
         tobj::load_obj_buf(rest, &options, library)
     });
-    if let Some(error) = fault.take() {
+    if let Some(error) = library_error.take() {
         return Err(error);
     }
     let (mut models, materials) = read?;
@@ -67,7 +67,7 @@ pub fn parse(
     let mut scene = SceneBuilder::new(Camera::default(), BACKGROUND);
     for (index, tobj::Model { mesh, .. }) in models.iter().enumerate() {
         let material = mesh.material_id.and_then(|id| materials.get(id));
-        scene.material(material.map_or_else(default_material, convert));
+        scene.material(material.map_or_else(default_material, convert_material));
         add_faces(&mut scene, mesh).map_err(|rule| {
             let (file, item) = (file.clone(), "object");
             let source = SceneError::Value { item, index, rule };
@@ -77,18 +77,18 @@ pub fn parse(
     if let Some(bounds) = scene.bounds() {
         scene.set_camera(fit_camera(bounds));
     }
-    scene.light_if_dark();
+    scene.add_default_light();
     let built = scene.build();
     built.map_err(|source| LoadError::Scene { file, source })
 }
 
-fn unreadable(path: &Path, source: io::Error) -> LoadError {
+fn read_error(path: &Path, source: io::Error) -> LoadError {
     let file = path.display().to_string();
     LoadError::Read { file, source }
 }
 
 /// Has `reader` read a text of the format. It stops behind the line at fault.
-fn read<T>(
+fn run_parser<T>(
     path: &Path,
     text: &[u8],
     reader: impl FnOnce(&mut &[u8]) -> Result<T, tobj::LoadError>,
@@ -96,11 +96,14 @@ fn read<T>(
     // Only names and comments may be other than ASCII, and those in old files are.
     let text = String::from_utf8_lossy(text);
     let mut rest = text.as_bytes();
-    let read = match unread_fault(&text) {
-        Some(fault) => Err(fault),
+    let read = match precheck(&text) {
+        Some(error) => Err(error),
         None => reader(&mut rest).map_err(|source| {
-            let seen = &text.as_bytes()[..text.len() - rest.len()];
-            (seen.split_inclusive(|byte| *byte == b'\n').count(), source)
+            let consumed = &text.as_bytes()[..text.len() - rest.len()];
+            (
+                consumed.split_inclusive(|byte| *byte == b'\n').count(),
+                source,
+            )
         }),
     };
     read.map_err(|(line, source)| {
@@ -111,7 +114,7 @@ fn read<T>(
 
 /// The first line that the reader would panic at, or whose fault it would find only behind the last face: a
 /// colour of less than three components, or a corner that names what is not there.
-fn unread_fault(text: &str) -> Option<(usize, tobj::LoadError)> {
+fn precheck(text: &str) -> Option<(usize, tobj::LoadError)> {
     const KINDS: [&str; 3] = ["v", "vt", "vn"];
     let lines = || text.lines().map(str::split_whitespace);
     let all = KINDS.map(|kind| {
@@ -125,20 +128,20 @@ fn unread_fault(text: &str) -> Option<(usize, tobj::LoadError)> {
             before[kind] += 1;
         }
         // Numbers count from 1; negative ones count back from the line.
-        let is_there = |(kind, part): (usize, &str)| match part.parse::<i64>() {
+        let is_valid_index = |(kind, index): (usize, &str)| match index.parse::<i64>() {
             Ok(at) if kind < 3 => at != 0 && (-before[kind]..=all[kind]).contains(&at),
-            _ => kind > 0 || !part.is_empty(),
+            _ => kind > 0 || !index.is_empty(),
         };
-        let fault = match keyword {
+        let error = match keyword {
             "Ka" | "Kd" | "Ks" | "Ke" if words.by_ref().count() < 3 => {
                 tobj::LoadError::MaterialParseError
             }
-            "f" | "l" if !words.all(|corner| corner.split('/').enumerate().all(is_there)) => {
+            "f" | "l" if !words.all(|corner| corner.split('/').enumerate().all(is_valid_index)) => {
                 tobj::LoadError::FaceVertexOutOfBounds
             }
             _ => return None,
         };
-        Some((number, fault))
+        Some((number, error))
     })
 }
 
@@ -147,8 +150,8 @@ fn add_faces(scene: &mut SceneBuilder, mesh: &Mesh) -> Result<(), &'static str> 
         let points = numbers.as_chunks().0.iter();
         points.map(|point| vector(*point)).collect::<Vec<Vec3>>()
     });
-    let is_possible = |point: &Vec3| point.all(|it| it.abs() <= COORDINATE_MAX);
-    if !positions.iter().all(is_possible) {
+    let is_in_range = |point: &Vec3| point.all(|it| it.abs() <= COORDINATE_MAX);
+    if !positions.iter().all(is_in_range) {
         return Err("coordinates must be at most 1e12");
     }
     let mut rest = &mesh.indices[..];
@@ -182,7 +185,7 @@ fn vector(numbers: [f32; 3]) -> Vec3 {
 /// Light grey, slightly lit from everywhere.
 fn default_material() -> Material {
     Material {
-        colour: Vec3::splat(0.8),
+        color: Vec3::splat(0.8),
         ambient: 0.1,
         diffuse: 0.9,
         ..Material::default()
@@ -190,14 +193,14 @@ fn default_material() -> Material {
 }
 
 /// What the shading model can say of an MTL material. Only illumination models from 3 on reflect.
-fn convert(material: &tobj::Material) -> Material {
+fn convert_material(material: &tobj::Material) -> Material {
     let specular = material.specular.map(vector).unwrap_or_default();
     let highlight = (specular.x + specular.y + specular.z) * (1.0 / 3.0);
     let mirrors = material.illumination_model >= Some(3);
     Material {
-        colour: material.diffuse.map_or(Vec3::splat(0.8), vector),
-        highlight,
-        shine: material.shininess.unwrap_or(10.0).into(),
+        color: material.diffuse.map_or(Vec3::splat(0.8), vector),
+        specular: highlight,
+        shininess: material.shininess.unwrap_or(10.0).into(),
         reflection: if mirrors { highlight } else { 0.0 },
         transmission: 1.0 - f64::from(material.dissolve.unwrap_or(1.0)),
         refraction_index: material.optical_density.unwrap_or(1.0).into(),
@@ -207,17 +210,19 @@ fn convert(material: &tobj::Material) -> Material {
 
 /// A camera above and beside the front of the box that sees all of it.
 fn fit_camera((min, max): (Vec3, Vec3)) -> Camera {
-    let centre = (min + max) * 0.5;
+    let center = (min + max) * 0.5;
     let radius = ((max - min).length() * 0.5).max(1e-9);
     let camera = Camera {
-        at: centre,
+        at: center,
         angle_degrees: 40.0,
         ..Camera::default()
     };
     let half_angle = camera.angle_degrees * 0.5 * (std::f64::consts::PI / 180.0);
-    let direction = vec3(0.5, 0.4, 1.0).unit().unwrap_or(vec3(0.0, 0.0, 1.0));
+    let direction = vec3(0.5, 0.4, 1.0)
+        .normalize()
+        .unwrap_or(vec3(0.0, 0.0, 1.0));
     Camera {
-        from: centre + direction * (radius / libm::sin(half_angle)),
+        from: center + direction * (radius / libm::sin(half_angle)),
         ..camera
     }
 }
@@ -241,21 +246,21 @@ mod tests {
     }
 
     #[test]
-    fn faces_and_materials_are_read() {
+    fn parses_faces_and_materials() {
         let scene = load_text(CUBE, LIBRARY).unwrap();
         let parts = scene.parts();
         assert_eq!(parts.triangles.len(), 12);
-        let colours: Vec<Vec3> = parts.materials.iter().map(|m| m.colour).collect();
-        assert_eq!(colours, [vec3(1.0, 0.0, 0.0), vec3(0.0, 0.0, 1.0)]);
+        let colors: Vec<Vec3> = parts.materials.iter().map(|m| m.color).collect();
+        assert_eq!(colors, [vec3(1.0, 0.0, 0.0), vec3(0.0, 0.0, 1.0)]);
         let [red, glass] = [parts.materials[0], parts.materials[1]];
-        let red = (red.shine, red.reflection, red.transmission);
+        let red = (red.shininess, red.reflection, red.transmission);
         assert_eq!(red, (30.0, 0.0, 0.0));
         assert!((glass.reflection - 0.3).abs() < 1e-6);
         assert_eq!((glass.transmission, glass.refraction_index), (0.75, 1.5));
     }
 
     #[test]
-    fn the_camera_sees_the_whole_box_and_carries_a_light() {
+    fn camera_frames_bounding_box_and_has_light() {
         let scene = load_text(CUBE, "").expect("a library may be missing");
         let camera = scene.camera();
         assert_eq!(camera.at, Vec3::splat(0.5));
@@ -265,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_concave_face_is_not_filled() {
+    fn concave_face_keeps_its_area() {
         let scene = load_text("v 0 0 0\nv 2 1 0\nv 0 2 0\nv 1 1 0\nf 1 2 3 4\n", "").unwrap();
         let area = scene.parts().triangles.iter().map(|triangle| {
             let [a, b, c] = triangle.corners;
@@ -275,8 +280,8 @@ mod tests {
     }
 
     #[test]
-    fn bad_lines_are_named() {
-        for (text, library, fault) in [
+    fn errors_report_file_and_line() {
+        for (text, library, location) in [
             ("f 1 2 3\n", "", "a.obj:1"),
             ("# two\nv 1 2\n", "", "a.obj:2"),
             ("v 0 0 0\nf 1 1 9\n", "", "a.obj:2"),
@@ -296,7 +301,7 @@ mod tests {
         ] {
             match load_text(text, library) {
                 Err(LoadError::Wavefront { file, line, .. }) => {
-                    assert_eq!(format!("{file}:{line}"), fault, "{text:?} {library:?}");
+                    assert_eq!(format!("{file}:{line}"), location, "{text:?} {library:?}");
                 }
                 other => panic!("{text:?} {library:?} gave {other:?}"),
             }
@@ -304,10 +309,16 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_shown_is_refused() {
-        for place in ["nan", "1e30"] {
-            let refused = load_text(&format!("v {place} 0 0\nv 1 0 0\nv 0 1 0\nf 1 2 3\n"), "");
-            assert!(matches!(refused, Err(LoadError::Scene { .. })), "{place}");
+    fn unrenderable_files_are_rejected() {
+        for coordinate in ["nan", "1e30"] {
+            let result = load_text(
+                &format!("v {coordinate} 0 0\nv 1 0 0\nv 0 1 0\nf 1 2 3\n"),
+                "",
+            );
+            assert!(
+                matches!(result, Err(LoadError::Scene { .. })),
+                "{coordinate}"
+            );
         }
         let missing = load(Path::new("/nonexistent/a.obj"));
         assert!(matches!(missing, Err(LoadError::Read { .. })));
@@ -319,11 +330,8 @@ mod tests {
             "\u{1}\n",
         ];
         for text in empty {
-            let refused = load_text(text, "");
-            assert!(
-                matches!(refused, Err(LoadError::NoFaces { .. })),
-                "{text:?}"
-            );
+            let result = load_text(text, "");
+            assert!(matches!(result, Err(LoadError::NoFaces { .. })), "{text:?}");
         }
     }
 }

@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_back_and_equal_images_make_equal_files() {
+    fn encoding_round_trips_and_is_deterministic() {
         let mut canvas = Canvas::new(3, 2);
         canvas.put(
             Tile {
@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_without_pixels_is_refused() {
+    fn empty_image_is_rejected() {
         assert!(write(Vec::new(), &Canvas::new(0, 5)).is_err());
     }
 }

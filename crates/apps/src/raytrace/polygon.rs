@@ -13,29 +13,29 @@ pub(super) fn triangulate(corners: &[Vec3]) -> Vec<[usize; 3]> {
     let Some(flat) = project(corners) else {
         return Vec::new();
     };
-    let mut rest: Vec<usize> = (0..corners.len()).collect();
+    let mut remaining: Vec<usize> = (0..corners.len()).collect();
     let mut triangles = Vec::with_capacity(corners.len() - 2);
     let mut start = 0;
-    while rest.len() > 3 {
-        let count = rest.len();
+    while remaining.len() > 3 {
+        let count = remaining.len();
         let candidates = (0..count).map(|step| (start + step) % count);
         // Rounding may hide the last ears of a polygon; clipping any corner still ends.
         let ear = candidates
             .clone()
-            .find(|&at| is_ear(&flat, &rest, at))
+            .find(|&at| is_ear(&flat, &remaining, at))
             .unwrap_or(start % count);
-        triangles.push(around(&rest, ear));
-        rest.remove(ear);
+        triangles.push(ear_triangle(&remaining, ear));
+        remaining.remove(ear);
         start = ear;
     }
-    triangles.extend((rest.len() == 3).then(|| [rest[0], rest[1], rest[2]]));
+    triangles.extend((remaining.len() == 3).then(|| [remaining[0], remaining[1], remaining[2]]));
     triangles
 }
 
 /// The corners seen against the polygon's normal along an axis, so that they go counterclockwise;
 /// `None` if the polygon has no area.
 fn project(corners: &[Vec3]) -> Option<Vec<[f64; 2]>> {
-    let normal = area_vector(corners).unit()?.array();
+    let normal = area_vector(corners).normalize()?.to_array();
     let axis = (0..3).max_by(|&a, &b| normal[a].abs().total_cmp(&normal[b].abs()))?;
     let (mut u, mut v) = ((axis + 1) % 3, (axis + 2) % 3);
     if normal[axis] < 0.0 {
@@ -44,7 +44,7 @@ fn project(corners: &[Vec3]) -> Option<Vec<[f64; 2]>> {
     Some(
         corners
             .iter()
-            .map(|corner| [corner.array()[u], corner.array()[v]])
+            .map(|corner| [corner.to_array()[u], corner.to_array()[v]])
             .collect(),
     )
 }
@@ -59,34 +59,35 @@ fn area_vector(corners: &[Vec3]) -> Vec3 {
     })
 }
 
-fn around(rest: &[usize], at: usize) -> [usize; 3] {
+fn ear_triangle(remaining: &[usize], at: usize) -> [usize; 3] {
     [
-        rest[(at + rest.len() - 1) % rest.len()],
-        rest[at],
-        rest[(at + 1) % rest.len()],
+        remaining[(at + remaining.len() - 1) % remaining.len()],
+        remaining[at],
+        remaining[(at + 1) % remaining.len()],
     ]
 }
 
 /// Whether the corner at `at` is convex and no other corner lies in the triangle that it would cut
 /// off.
-fn is_ear(flat: &[[f64; 2]], rest: &[usize], at: usize) -> bool {
-    let triangle = around(rest, at);
+fn is_ear(flat: &[[f64; 2]], remaining: &[usize], at: usize) -> bool {
+    let triangle = ear_triangle(remaining, at);
     let [a, b, c] = triangle.map(|corner| flat[corner]);
-    turn(a, b, c) > 0.0
-        && rest
+    orientation(a, b, c) > 0.0
+        && remaining
             .iter()
             .filter(|corner| !triangle.contains(corner))
             .all(|&corner| {
                 let p = flat[corner];
                 let is_corner = p == a || p == b || p == c;
-                let is_inside =
-                    turn(a, b, p) >= 0.0 && turn(b, c, p) >= 0.0 && turn(c, a, p) >= 0.0;
+                let is_inside = orientation(a, b, p) >= 0.0
+                    && orientation(b, c, p) >= 0.0
+                    && orientation(c, a, p) >= 0.0;
                 is_corner || !is_inside
             })
 }
 
 /// Positive if the way from `a` by `b` to `c` turns left.
-fn turn(a: [f64; 2], b: [f64; 2], c: [f64; 2]) -> f64 {
+fn orientation(a: [f64; 2], b: [f64; 2], c: [f64; 2]) -> f64 {
     (b[0] - a[0]) * (c[1] - a[1]) - (b[1] - a[1]) * (c[0] - a[0])
 }
 
@@ -126,13 +127,13 @@ mod tests {
             ),
         ];
         for (outline, expected) in outlines {
-            for place in [
+            for embed in [
                 |[u, v]: [f64; 2]| vec3(u, v, 7.0),
                 |[u, v]: [f64; 2]| vec3(v, u, -7.0),
                 |[u, v]: [f64; 2]| vec3(1.0, u, v),
                 |[u, v]: [f64; 2]| vec3(u, 3.0, v),
             ] {
-                let corners: Vec<Vec3> = outline.iter().map(|&point| place(point)).collect();
+                let corners: Vec<Vec3> = outline.iter().map(|&point| embed(point)).collect();
                 let triangles = triangulate(&corners);
                 assert_eq!(triangles.len(), corners.len() - 2);
                 assert!((area(&corners, &triangles) - expected).abs() < 1e-12);
@@ -153,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_polygon_that_crosses_itself_ends() {
+    fn self_intersecting_polygon_terminates() {
         let star: Vec<Vec3> = (0..101)
             .map(|i| std::f64::consts::TAU * f64::from(i * 40 % 101) / 101.0)
             .map(|angle| vec3(libm::cos(angle), libm::sin(angle), 0.0))

@@ -79,15 +79,15 @@ pub struct SceneHeader {
 #[derive(Debug, PartialEq)]
 pub struct Material {
     /// Colour of the surface, for diffuse and ambient light.
-    pub colour: Vec3,
+    pub color: Vec3,
     /// Share of the colour that is there without any light.
     pub ambient: f64,
     /// Share of the light that is scattered in all directions.
     pub diffuse: f64,
     /// Strength of highlights.
-    pub highlight: f64,
+    pub specular: f64,
     /// Phong exponent of highlights: the larger, the smaller they are.
-    pub shine: f64,
+    pub shininess: f64,
     /// Share of the light that is reflected as by a mirror.
     pub reflection: f64,
     /// Share of the light that passes through.
@@ -100,11 +100,11 @@ impl Default for Material {
     /// Matt white.
     fn default() -> Self {
         Self {
-            colour: Vec3::splat(1.0),
+            color: Vec3::splat(1.0),
             ambient: 0.0,
             diffuse: 1.0,
-            highlight: 0.0,
-            shine: 0.0,
+            specular: 0.0,
+            shininess: 0.0,
             reflection: 0.0,
             transmission: 0.0,
             refraction_index: 1.0,
@@ -117,7 +117,7 @@ impl Default for Material {
 #[derive(Debug, PartialEq)]
 pub struct Sphere {
     /// The centre.
-    pub centre: Vec3,
+    pub center: Vec3,
     /// The radius.
     pub radius: f64,
     /// Index of the material.

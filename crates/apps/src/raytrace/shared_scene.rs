@@ -4,7 +4,7 @@ use plurix::{Ptr, Result, Station, Transaction, plain};
 
 use super::scene::{Light, Material, Node, SceneHeader, Sphere, Triangle};
 use super::view::{SceneParts, SceneView};
-use crate::run::fill;
+use crate::run_record::fill;
 
 /// Where the parts of a scene are.
 #[plain]

@@ -11,23 +11,23 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 
-use plurix::team::{Program, Region, Setup, Turn, Worker};
+use plurix::team::{Phase, Program, Region, Setup, Worker};
 use plurix::{Ptr, Result, Transaction, plain};
 use sha2::{Digest as _, Sha256};
 
 use super::scene::{Light, Material, Node, SceneHeader, Sphere, Triangle};
 use super::{Canvas, Pixel, RenderOptions, SceneParts, SceneView, Tile, png, render_tile, tiles};
 use crate::app::{AppError, Report};
-use crate::output::write_file;
-use crate::run::Fingerprint;
+use crate::atomic_file::write_file;
+use crate::run_record::Fingerprint;
 use crate::team::app::TeamProgram;
 
 /// The counter of tiles that were taken.
-const TILES: u32 = 0;
+const NEXT_TILE_COUNTER: u32 = 0;
 
 /// A picture that a team renders.
 #[derive(Debug)]
-pub(crate) struct TeamPicture {
+pub(crate) struct TeamRaytrace {
     pub(super) scene: OwnedParts,
     pub(super) options: RenderOptions,
     pub(super) tile: u32,
@@ -48,7 +48,7 @@ pub(super) struct OwnedParts {
 }
 
 impl OwnedParts {
-    pub(super) fn of(parts: &SceneParts<'_>) -> Self {
+    pub(super) fn copy_from(parts: &SceneParts<'_>) -> Self {
         Self {
             header: *parts.header,
             materials: parts.materials.to_vec(),
@@ -86,7 +86,7 @@ pub(crate) struct Regions {
     pixels: Region<Pixel>,
 }
 
-impl Program for TeamPicture {
+impl Program for TeamRaytrace {
     type Data = Regions;
     /// The SHA-256 of all pixels.
     type Output = [u8; 32];
@@ -108,7 +108,7 @@ impl Program for TeamPicture {
         worker: &mut Worker<'_>,
         regions: &Regions,
         phase: u64,
-    ) -> Result<Turn<[u8; 32]>> {
+    ) -> Result<Phase<[u8; 32]>> {
         let is_first = worker.index() == 0;
         match phase {
             0 if is_first => {
@@ -125,14 +125,14 @@ impl Program for TeamPicture {
                 if is_first {
                     digest = self.write(worker, regions.pixels)?;
                 }
-                return Ok(Turn::Done(worker.broadcast(0, digest)?));
+                return Ok(Phase::Done(worker.broadcast(0, digest)?));
             }
         }
-        Ok(Turn::Next)
+        Ok(Phase::Continue)
     }
 }
 
-impl TeamPicture {
+impl TeamRaytrace {
     /// Renders tiles until all are taken.
     fn render(&self, worker: &Worker<'_>, regions: &Regions) -> Result<()> {
         let materials = worker.read(regions.materials, 0..regions.materials.len())?;
@@ -151,12 +151,12 @@ impl TeamPicture {
         let view = view.map_err(|error| worker.abort(error))?;
         let camera = view.camera();
         let tiles: Vec<Tile> = tiles(camera.width, camera.height, self.tile).collect();
-        while let Some(tile) = tiles.get(worker.fetch_add(TILES, 1)? as usize) {
+        while let Some(tile) = tiles.get(worker.fetch_add(NEXT_TILE_COUNTER, 1)? as usize) {
             let pixels = render_tile(&view, *tile, self.options);
             let pixels = pixels.map_err(|error| worker.abort(error))?;
             for (row, pixels) in (tile.y..).zip(pixels.chunks_exact(tile.width as usize)) {
-                let place = row as usize * camera.width as usize + tile.x as usize;
-                worker.write_from(regions.pixels, place, pixels)?;
+                let offset = row as usize * camera.width as usize + tile.x as usize;
+                worker.write_from(regions.pixels, offset, pixels)?;
             }
         }
         Ok(())
@@ -184,7 +184,7 @@ impl TeamPicture {
     }
 }
 
-impl TeamProgram for TeamPicture {
+impl TeamProgram for TeamRaytrace {
     const NAME: &'static str = "raytrace.team";
     type Settings = Settings;
 
@@ -228,12 +228,16 @@ impl TeamProgram for TeamPicture {
         3
     }
 
-    fn judge(&self, found: &[u8; 32], _: bool) -> std::result::Result<Report, AppError> {
+    fn verify_and_report(
+        &self,
+        digest: &[u8; 32],
+        _: bool,
+    ) -> std::result::Result<Report, AppError> {
         Ok(super::app::report(
             &self.out,
             self.tile,
             &self.scene.header,
-            *found,
+            *digest,
         ))
     }
 }

@@ -55,7 +55,7 @@ impl Vec3 {
     /// The vector of length 1 in the same direction, or `None` for one too short (or not finite) to
     /// have a direction.
     #[must_use]
-    pub fn unit(self) -> Option<Self> {
+    pub fn normalize(self) -> Option<Self> {
         let length = self.length();
         (length > 1e-150 && length.is_finite()).then(|| self * (1.0 / length))
     }
@@ -82,25 +82,25 @@ impl Vec3 {
 
     /// The products of corresponding coordinates: light of one colour on a surface of another.
     #[must_use]
-    pub fn times(self, other: Self) -> Self {
+    pub fn mul_elementwise(self, other: Self) -> Self {
         vec3(self.x * other.x, self.y * other.y, self.z * other.z)
     }
 
     /// The coordinates as an array.
     #[must_use]
-    pub const fn array(self) -> [f64; 3] {
+    pub const fn to_array(self) -> [f64; 3] {
         [self.x, self.y, self.z]
     }
 
     /// The largest magnitude of a coordinate.
     #[must_use]
-    pub fn magnitude(self) -> f64 {
+    pub fn max_abs(self) -> f64 {
         self.x.abs().max(self.y.abs()).max(self.z.abs())
     }
 
-    /// Whether every coordinate satisfies `rule`.
-    pub(super) fn all(self, rule: impl Fn(f64) -> bool) -> bool {
-        self.array().into_iter().all(rule)
+    /// Whether every coordinate satisfies `predicate`.
+    pub(super) fn all(self, predicate: impl Fn(f64) -> bool) -> bool {
+        self.to_array().into_iter().all(predicate)
     }
 }
 

@@ -7,7 +7,7 @@ use plurix::{Ptr, Result, Transaction, plain};
 use super::Trace;
 use crate::app::{AppError, Report};
 use crate::team::app::{TeamApp, TeamProgram};
-use crate::team::{Places, TeamArguments};
+use crate::team::{Placement, TeamArguments};
 
 /// Options of the player.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
@@ -45,15 +45,15 @@ pub(crate) struct Settings {
 
 pub(crate) fn new(
     options: &Options,
-    places: Places,
+    placement: Placement,
 ) -> std::result::Result<TeamApp<Replay>, AppError> {
     let encoded = std::fs::read(&options.trace).map_err(AppError::file(&options.trace))?;
     let trace = Trace::decode(&encoded)
         .map_err(|error| AppError::Input(format!("{}: {error}", options.trace.display())))?;
-    let workers = places.stations as usize * usize::from(options.team.workers);
+    let workers = placement.stations as usize * usize::from(options.team.workers);
     // The team says what is wrong with a number that it cannot have.
     let trace = trace.for_workers(workers.clamp(1, u16::MAX.into()));
-    TeamApp::new(Replay { trace }, options.team, places)
+    TeamApp::new(Replay { trace }, options.team, placement)
 }
 
 impl TeamProgram for Replay {
@@ -79,8 +79,8 @@ impl TeamProgram for Replay {
         self.trace.phases() + 1
     }
 
-    fn judge(&self, found: &u64, _: bool) -> std::result::Result<Report, AppError> {
-        let is_all = *found == self.trace.events();
-        Ok(Report::new(is_all).with("events", *found))
+    fn verify_and_report(&self, replayed: &u64, _: bool) -> std::result::Result<Report, AppError> {
+        let is_complete = *replayed == self.trace.events();
+        Ok(Report::new(is_complete).with("events", *replayed))
     }
 }

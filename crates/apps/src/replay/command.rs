@@ -3,13 +3,13 @@
 use plurix::Plain;
 
 use super::{Recorded, record};
-use crate::app::{AppError, Checked, Possible};
-use crate::team::OptionProgram;
+use crate::app::{AppError, Validate, Validated};
+use crate::team::SyntheticProgram;
 use crate::{barnes, fft, jacobi, lu, matmul, radix, sor, tsp, water};
 
 /// What is recorded of a program.
 #[derive(Debug, Clone, PartialEq, clap::Args)]
-pub struct Recording<O: clap::Args> {
+pub struct RecordArgs<O: clap::Args> {
     /// What the program computes.
     #[command(flatten)]
     pub program: O,
@@ -19,12 +19,12 @@ pub struct Recording<O: clap::Args> {
     pub workers: u16,
 }
 
-impl<O: Possible + Plain + clap::Args> Recording<O> {
+impl<O: Validate + Plain + clap::Args> RecordArgs<O> {
     fn record(self) -> Result<Recorded, AppError>
     where
-        Checked<O>: OptionProgram,
+        Validated<O>: SyntheticProgram,
     {
-        record(self.workers, &Checked::new(self.program)?)
+        record(self.workers, &Validated::new(self.program)?)
     }
 }
 
@@ -32,23 +32,23 @@ impl<O: Possible + Plain + clap::Args> Recording<O> {
 #[derive(Debug, Clone, PartialEq, clap::Subcommand)]
 pub enum RecordCommand {
     /// Jacobi's method: workers share the edges of their rows
-    Jacobi(Recording<jacobi::JacobiOptions>),
+    Jacobi(RecordArgs<jacobi::JacobiOptions>),
     /// Red-black over-relaxation
-    Sor(Recording<sor::SorOptions>),
+    Sor(RecordArgs<sor::SorOptions>),
     /// A product of matrices: all workers read one of the factors
-    Matmul(Recording<matmul::MatmulOptions>),
+    Matmul(RecordArgs<matmul::MatmulOptions>),
     /// The shortest round trip: workers take their work from under a lock
-    Tsp(Recording<tsp::TspOptions>),
+    Tsp(RecordArgs<tsp::TspOptions>),
     /// A matrix, factored by blocks
-    Lu(Recording<lu::LuOptions>),
+    Lu(RecordArgs<lu::LuOptions>),
     /// Fourier's transform: everybody sends a part to everybody
-    Fft(Recording<fft::FftOptions>),
+    Fft(RecordArgs<fft::FftOptions>),
     /// Numbers, sorted digit by digit: they are written all over the memory
-    Radix(Recording<radix::RadixOptions>),
+    Radix(RecordArgs<radix::RadixOptions>),
     /// Stars and their gravity: workers read a common tree
-    Barnes(Recording<barnes::BarnesOptions>),
+    Barnes(RecordArgs<barnes::BarnesOptions>),
     /// Molecules of water: workers add up forces under locks
-    Water(Recording<water::WaterOptions>),
+    Water(RecordArgs<water::WaterOptions>),
 }
 
 impl RecordCommand {

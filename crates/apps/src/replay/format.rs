@@ -22,10 +22,10 @@ use super::player::PAGE_BYTES;
 use crate::app::AppError;
 
 /// All workers together work no longer, in microseconds: a hundred days. Simulations count twice as many in 64 bits.
-const WORK_MAX: u128 = 100 * 24 * 60 * 60 * 1_000_000;
+const MAX_WORK_MICROS: u128 = 100 * 24 * 60 * 60 * 1_000_000;
 
 /// No trace has more events of one worker: what says so is damaged.
-const EVENTS_MAX: u64 = 1 << 32;
+const MAX_EVENTS: u64 = 1 << 32;
 
 /// What the workers of a program did.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,22 +33,22 @@ pub struct Trace {
     /// Length of the memory that they share.
     pub bytes: u64,
     /// Of each page that a worker touched it is not known what was touched.
-    pub is_by_page: bool,
+    pub is_page_granular: bool,
     /// For each worker, in its order.
     pub workers: Vec<Vec<Event>>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Head {
+struct Header {
     plurix_trace: u32,
     bytes: u64,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     by_page: bool,
-    workers: Vec<Part>,
+    workers: Vec<WorkerHeader>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Part {
+struct WorkerHeader {
     events: u64,
     length: u64,
 }
@@ -64,17 +64,21 @@ impl Trace {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let bodies: Vec<Vec<u8>> = self.workers.iter().map(|events| deflate(events)).collect();
-        let parts = self.workers.iter().zip(&bodies).map(|(events, body)| Part {
-            events: events.len() as u64,
-            length: body.len() as u64,
-        });
-        let head = Head {
+        let headers = self
+            .workers
+            .iter()
+            .zip(&bodies)
+            .map(|(events, body)| WorkerHeader {
+                events: events.len() as u64,
+                length: body.len() as u64,
+            });
+        let header = Header {
             plurix_trace: 1,
             bytes: self.bytes,
-            by_page: self.is_by_page,
-            workers: parts.collect(),
+            by_page: self.is_page_granular,
+            workers: headers.collect(),
         };
-        let mut encoded = serde_json::to_vec(&head).expect("numbers can be written");
+        let mut encoded = serde_json::to_vec(&header).expect("numbers can be written");
         encoded.push(b'\n');
         bodies.iter().for_each(|body| encoded.extend(body));
         encoded
@@ -85,56 +89,59 @@ impl Trace {
     /// # Errors
     /// [`AppError::Input`] if it is none, or not whole.
     pub fn decode(encoded: &[u8]) -> Result<Self, AppError> {
-        let none =
+        let invalid =
             || AppError::Input("it is no trace of this version, or not a whole one".to_owned());
         let end = encoded
             .iter()
             .position(|byte| *byte == b'\n')
-            .ok_or_else(none)?;
-        let head: Head = serde_json::from_slice(&encoded[..end]).map_err(|_| none())?;
+            .ok_or_else(invalid)?;
+        let header: Header = serde_json::from_slice(&encoded[..end]).map_err(|_| invalid())?;
         let mut rest = &encoded[end + 1..];
         let mut workers = Vec::new();
-        for part in &head.workers {
-            let length = usize::try_from(part.length).map_err(|_| none())?;
-            let (body, behind) = rest.split_at_checked(length).ok_or_else(none)?;
-            rest = behind;
-            workers.push(inflate(body, part.events).ok_or_else(none)?);
+        for worker in &header.workers {
+            let length = usize::try_from(worker.length).map_err(|_| invalid())?;
+            let (body, tail) = rest.split_at_checked(length).ok_or_else(invalid)?;
+            rest = tail;
+            workers.push(inflate(body, worker.events).ok_or_else(invalid)?);
         }
-        let is_whole = head.plurix_trace == 1 && rest.is_empty() && !workers.is_empty();
+        let is_complete = header.plurix_trace == 1 && rest.is_empty() && !workers.is_empty();
         let trace = Self {
-            bytes: head.bytes,
-            is_by_page: head.by_page,
+            bytes: header.bytes,
+            is_page_granular: header.by_page,
             workers,
         };
-        match is_whole && trace.is_possible() {
+        match is_complete && trace.is_valid() {
             true => Ok(trace),
-            false => Err(none()),
+            false => Err(invalid()),
         }
     }
 
     /// Whether all that is touched is there, all workers have the same phases, and their work is not endless.
-    fn is_possible(&self) -> bool {
+    fn is_valid(&self) -> bool {
         let work = |event: &Event| match *event {
-            Event::Work(microseconds) => u128::from(microseconds),
+            Event::Compute(microseconds) => u128::from(microseconds),
             _ => 0,
         };
-        if self.workers.iter().flatten().map(work).sum::<u128>() > WORK_MAX {
+        if self.workers.iter().flatten().map(work).sum::<u128>() > MAX_WORK_MICROS {
             return false;
         }
-        let is_there = |event: &Event| match *event {
-            Event::Read(at, bytes) | Event::Write(at, bytes) => {
-                let is_whole = |it: u64| !self.is_by_page || it.is_multiple_of(PAGE_BYTES as u64);
-                let ends_within = at.checked_add(bytes).is_some_and(|end| end <= self.bytes);
-                ends_within && is_whole(at) && is_whole(bytes)
+        let is_in_bounds = |event: &Event| match *event {
+            Event::Read(offset, bytes) | Event::Write(offset, bytes) => {
+                let is_aligned =
+                    |it: u64| !self.is_page_granular || it.is_multiple_of(PAGE_BYTES as u64);
+                let ends_within = offset
+                    .checked_add(bytes)
+                    .is_some_and(|end| end <= self.bytes);
+                ends_within && is_aligned(offset) && is_aligned(bytes)
             }
-            Event::Race(at) => at.is_multiple_of(8) && at < self.bytes,
+            Event::RacyAccess(offset) => offset.is_multiple_of(8) && offset < self.bytes,
             _ => true,
         };
         let mut phases = self.workers.iter().map(|events| phases(events));
         let first = phases.next();
         let are_same = phases.all(|count| Some(count) == first);
         let ends = |events: &Vec<Event>| events.last() == Some(&Event::EndPhase);
-        are_same && self.workers.iter().all(ends) && self.workers.iter().flatten().all(is_there)
+        are_same && self.workers.iter().all(ends) && self.workers.iter().flatten().all(is_in_bounds)
     }
 
     /// How many phases there are.
@@ -150,85 +157,91 @@ fn phases(events: &[Event]) -> u64 {
 }
 
 fn deflate(events: &[Event]) -> Vec<u8> {
-    let mut plain = Vec::new();
+    let mut raw = Vec::new();
     let mut last = 0;
     for event in events {
         let (kind, numbers): (u8, [Option<u64>; 2]) = match *event {
-            Event::Read(at, bytes) => (0, [Some(distance(&mut last, at, bytes)), Some(bytes)]),
-            Event::Write(at, bytes) => (1, [Some(distance(&mut last, at, bytes)), Some(bytes)]),
-            Event::Race(at) => (2, [Some(distance(&mut last, at, 0)), None]),
-            Event::Meet => (3, [None; 2]),
+            Event::Read(offset, bytes) => (
+                0,
+                [Some(encode_delta(&mut last, offset, bytes)), Some(bytes)],
+            ),
+            Event::Write(offset, bytes) => (
+                1,
+                [Some(encode_delta(&mut last, offset, bytes)), Some(bytes)],
+            ),
+            Event::RacyAccess(offset) => (2, [Some(encode_delta(&mut last, offset, 0)), None]),
+            Event::Barrier => (3, [None; 2]),
             Event::EndPhase => (4, [None; 2]),
             Event::Lock(lock) => (5, [Some(lock.into()), None]),
             Event::Unlock(lock) => (6, [Some(lock.into()), None]),
-            Event::Raise(flag, value) => (7, [Some(flag.into()), Some(value)]),
-            Event::Await(flag, least) => (8, [Some(flag.into()), Some(least)]),
-            Event::Count(counter, value) => (9, [Some(counter.into()), Some(value)]),
-            Event::Work(microseconds) => (10, [Some(microseconds), None]),
+            Event::SetFlag(flag, value) => (7, [Some(flag.into()), Some(value)]),
+            Event::WaitFlag(flag, min) => (8, [Some(flag.into()), Some(min)]),
+            Event::FetchAdd(counter, value) => (9, [Some(counter.into()), Some(value)]),
+            Event::Compute(microseconds) => (10, [Some(microseconds), None]),
         };
-        plain.push(kind);
+        raw.push(kind);
         numbers
             .into_iter()
             .flatten()
-            .for_each(|number| put(&mut plain, number));
+            .for_each(|number| write_varint(&mut raw, number));
     }
     let mut encoder = ZlibEncoder::new(Vec::new(), Compression::default());
-    let written = encoder.write_all(&plain).and_then(|()| encoder.finish());
+    let written = encoder.write_all(&raw).and_then(|()| encoder.finish());
     written.expect("a vector takes everything")
 }
 
 fn inflate(body: &[u8], count: u64) -> Option<Vec<Event>> {
-    let mut plain = Vec::new();
+    let mut raw = Vec::new();
     // An event has at most 21 bytes.
-    let most = 21 * count.min(EVENTS_MAX);
-    let mut decoder = ZlibDecoder::new(body).take(most + 1);
-    decoder.read_to_end(&mut plain).ok()?;
-    let mut rest = &plain[..];
+    let max_bytes = 21 * count.min(MAX_EVENTS);
+    let mut decoder = ZlibDecoder::new(body).take(max_bytes + 1);
+    decoder.read_to_end(&mut raw).ok()?;
+    let mut rest = &raw[..];
     let mut events = Vec::new();
     let mut last = 0;
-    while let Some((kind, behind)) = rest.split_first() {
-        rest = behind;
-        let mut next = || take(&mut rest);
+    while let Some((kind, tail)) = rest.split_first() {
+        rest = tail;
+        let mut next = || read_varint(&mut rest);
         events.push(match kind {
             0 | 1 => {
-                let (at, bytes) = (go(last, next()?), next()?);
-                last = at.wrapping_add(bytes);
+                let (offset, bytes) = (apply_delta(last, next()?), next()?);
+                last = offset.wrapping_add(bytes);
                 match kind {
-                    0 => Event::Read(at, bytes),
-                    _ => Event::Write(at, bytes),
+                    0 => Event::Read(offset, bytes),
+                    _ => Event::Write(offset, bytes),
                 }
             }
             2 => {
-                last = go(last, next()?);
-                Event::Race(last)
+                last = apply_delta(last, next()?);
+                Event::RacyAccess(last)
             }
-            3 => Event::Meet,
+            3 => Event::Barrier,
             4 => Event::EndPhase,
             5 => Event::Lock(next()?.try_into().ok()?),
             6 => Event::Unlock(next()?.try_into().ok()?),
-            7 => Event::Raise(next()?.try_into().ok()?, next()?),
-            8 => Event::Await(next()?.try_into().ok()?, next()?),
-            9 => Event::Count(next()?.try_into().ok()?, next()?),
-            10 => Event::Work(next()?),
+            7 => Event::SetFlag(next()?.try_into().ok()?, next()?),
+            8 => Event::WaitFlag(next()?.try_into().ok()?, next()?),
+            9 => Event::FetchAdd(next()?.try_into().ok()?, next()?),
+            10 => Event::Compute(next()?),
             _ => return None,
         });
     }
     (events.len() as u64 == count).then_some(events)
 }
 
-/// From the end of the memory before to `at`; goes on behind `bytes`.
-fn distance(last: &mut u64, at: u64, bytes: u64) -> u64 {
-    let way = at.wrapping_sub(*last) as i64;
-    *last = at + bytes;
-    ((way << 1) ^ (way >> 63)) as u64
+/// From the end of the memory before to `offset`; goes on behind `bytes`.
+fn encode_delta(last: &mut u64, offset: u64, bytes: u64) -> u64 {
+    let delta = offset.wrapping_sub(*last) as i64;
+    *last = offset + bytes;
+    ((delta << 1) ^ (delta >> 63)) as u64
 }
 
-fn go(last: u64, way: u64) -> u64 {
-    let back = 0_u64.wrapping_sub(way & 1);
-    last.wrapping_add((way >> 1) ^ back)
+fn apply_delta(last: u64, delta: u64) -> u64 {
+    let sign = 0_u64.wrapping_sub(delta & 1);
+    last.wrapping_add((delta >> 1) ^ sign)
 }
 
-fn put(out: &mut Vec<u8>, mut number: u64) {
+fn write_varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
         number >>= 7;
@@ -236,7 +249,7 @@ fn put(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-fn take(bytes: &mut &[u8]) -> Option<u64> {
+fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for shift in (0..64).step_by(7) {
         let (byte, rest) = bytes.split_first()?;
@@ -257,26 +270,26 @@ mod tests {
         let one = vec![
             Event::Write(4096, 800),
             Event::Read(8, 100),
-            Event::Race(4088),
-            Event::Work(300),
-            Event::Meet,
+            Event::RacyAccess(4088),
+            Event::Compute(300),
+            Event::Barrier,
             Event::Lock(7),
             Event::Unlock(7),
-            Event::Raise(1, u64::MAX),
+            Event::SetFlag(1, u64::MAX),
             Event::EndPhase,
-            Event::Count(3, 1),
+            Event::FetchAdd(3, 1),
             Event::EndPhase,
         ];
-        let other = vec![Event::Await(1, 9), Event::EndPhase, Event::EndPhase];
+        let other = vec![Event::WaitFlag(1, 9), Event::EndPhase, Event::EndPhase];
         Trace {
-            is_by_page: false,
+            is_page_granular: false,
             bytes: 8192,
             workers: vec![one, other],
         }
     }
 
     #[test]
-    fn a_trace_is_read_back_and_no_part_of_it() {
+    fn trace_round_trips_and_truncation_is_detected() {
         let trace = trace();
         let encoded = trace.encode();
         assert_eq!(Trace::decode(&encoded).expect("it is whole"), trace);
@@ -287,15 +300,15 @@ mod tests {
     }
 
     #[test]
-    fn what_no_program_can_have_done_is_refused() {
+    fn inconsistent_traces_are_rejected() {
         let mut beyond = trace();
         beyond.workers[0][1] = Event::Read(8000, 193);
         let mut fewer_phases = trace();
         fewer_phases.workers[1].remove(1);
         let mut endless = trace();
-        endless.workers[0][3] = Event::Work(u64::MAX);
-        for wrong in [beyond, fewer_phases, endless] {
-            assert!(Trace::decode(&wrong.encode()).is_err(), "{wrong:?}");
+        endless.workers[0][3] = Event::Compute(u64::MAX);
+        for invalid in [beyond, fewer_phases, endless] {
+            assert!(Trace::decode(&invalid.encode()).is_err(), "{invalid:?}");
         }
     }
 }

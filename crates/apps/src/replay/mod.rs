@@ -18,7 +18,7 @@ mod resize;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use plurix::team::{Event, Program, run_by_threads, run_traced};
+use plurix::team::{Event, Program, run_on_threads, run_traced};
 
 use crate::app::AppError;
 pub(crate) use app::new;
@@ -33,18 +33,18 @@ pub struct Recorded {
     /// What was done.
     pub trace: Trace,
     /// How long the program takes by itself,
-    pub alone: Duration,
+    pub untraced_time: Duration,
     /// and how long it took while it was recorded.
-    pub took: Duration,
+    pub traced_time: Duration,
 }
 
 /// Runs the program by so many threads, once alone and once recorded.
 pub(crate) fn record<P: Program>(workers: u16, program: &P) -> Result<Recorded, AppError> {
     let begin = Instant::now();
-    run_by_threads(workers, program)?;
-    let alone = begin.elapsed();
+    run_on_threads(workers, program)?;
+    let untraced_time = begin.elapsed();
     let events: Vec<Mutex<Vec<Event>>> = (0..workers).map(|_| Mutex::default()).collect();
-    let keep = |worker: usize, event| {
+    let record_event = |worker: usize, event| {
         // Nobody else has it until the program has ended.
         let mut events = events[worker]
             .lock()
@@ -52,19 +52,23 @@ pub(crate) fn record<P: Program>(workers: u16, program: &P) -> Result<Recorded, 
         events.push(event);
     };
     let begin = Instant::now();
-    let (bytes, _) = run_traced(workers, program, &keep)?;
-    let took = begin.elapsed();
+    let (bytes, _) = run_traced(workers, program, &record_event)?;
+    let traced_time = begin.elapsed();
     let events = events.into_iter().map(|events| {
         let mut events = events.into_inner().unwrap_or_else(PoisonError::into_inner);
         // The last barrier is behind the last phase.
-        events.pop_if(|last| *last == Event::Meet);
+        events.pop_if(|last| *last == Event::Barrier);
         events.push(Event::EndPhase);
         events
     });
     let trace = Trace {
         bytes,
-        is_by_page: false,
+        is_page_granular: false,
         workers: events.collect(),
     };
-    Ok(Recorded { trace, alone, took })
+    Ok(Recorded {
+        trace,
+        untraced_time,
+        traced_time,
+    })
 }

@@ -24,11 +24,11 @@ const RECORDER: &str = include_str!("../../c/recorder.c");
 mod kinds {
     pub(super) const READ: u64 = 1;
     pub(super) const WRITE: u64 = 2;
-    pub(super) const MEET: u64 = 3;
+    pub(super) const BARRIER: u64 = 3;
     pub(super) const LOCK: u64 = 4;
     pub(super) const UNLOCK: u64 = 5;
     pub(super) const WORK: u64 = 6;
-    pub(super) const BEGIN: u64 = 7;
+    pub(super) const SPAWN: u64 = 7;
     pub(super) const JOIN: u64 = 8;
     pub(super) const END: u64 = 9;
 }
@@ -53,17 +53,17 @@ pub enum NativeError {
     Failed(ExitStatus),
     /// What it does is written to a directory, which does not work.
     #[error("cannot keep what the program does: {0}")]
-    Files(#[from] io::Error),
+    Io(#[from] io::Error),
     /// It has no shared memory.
     #[error(
         "the program has no threads that share mapped memory: what they share must be mapped with MAP_SHARED"
     )]
-    SharesNothing,
+    NoSharedMemory,
     /// Some of its barriers are not for all.
     #[error(
         "the program has a barrier for {count} of {workers} threads; a trace knows those of all alone"
     )]
-    Barrier {
+    PartialBarrier {
         /// How many meet there.
         count: u64,
         /// How many there are.
@@ -81,19 +81,19 @@ pub fn record_native(program: &[OsString], directory: &Path) -> Result<Recorded,
     compile(directory, &library)?;
     let files = directory.join("threads");
     fs::create_dir(&files)?;
-    let took = run(program, |command| {
+    let traced_time = run(program, |command| {
         command
             .env("LD_PRELOAD", &library)
             .env("PLURIX_RECORD", &files)
     })?;
-    let alone = run(program, |command| {
+    let untraced_time = run(program, |command| {
         command.stdout(Stdio::null()).stderr(Stdio::null())
     })?;
     let threads = read_all(&files)?;
     Ok(Recorded {
         trace: merge(&threads)?,
-        alone,
-        took,
+        untraced_time,
+        traced_time,
     })
 }
 
@@ -109,8 +109,8 @@ fn compile(directory: &Path, library: &Path) -> Result<(), NativeError> {
     match compiled.status.success() {
         true => Ok(()),
         false => {
-            let said = String::from_utf8_lossy(&compiled.stderr);
-            let first = said.lines().next().unwrap_or("it says nothing");
+            let stderr = String::from_utf8_lossy(&compiled.stderr);
+            let first = stderr.lines().next().unwrap_or("it says nothing");
             Err(NativeError::Compiler(first.to_owned()))
         }
     }
@@ -123,8 +123,8 @@ fn run(
 ) -> Result<Duration, NativeError> {
     let (name, arguments) = program.split_first().expect("a program has a name");
     let begin = Instant::now();
-    let ended = prepare(Command::new(name).args(arguments)).status();
-    let status = ended.map_err(|source| NativeError::Start {
+    let finished = prepare(Command::new(name).args(arguments)).status();
+    let status = finished.map_err(|source| NativeError::Start {
         name: name.to_string_lossy().into_owned(),
         source,
     })?;
@@ -153,45 +153,56 @@ fn read_all(files: &Path) -> io::Result<Vec<Vec<Record>>> {
 
 /// What happens from one moment to the next at which the first thread begins, or ceases, to be alone.
 #[derive(Default)]
-struct Stretch {
+struct Segment {
     /// What the first thread has done,
-    first: Vec<Event>,
+    main_events: Vec<Event>,
     /// and who ran beside it.
-    others: Vec<usize>,
+    children: Vec<usize>,
 }
 
 /// Makes a trace of what each thread has done.
 fn merge(threads: &[Vec<Record>]) -> Result<Trace, NativeError> {
-    let first = threads.first().map_or(&[][..], Vec::as_slice);
-    let stretches = stretches(first);
-    let beside = || stretches.iter().filter(|it| !it.others.is_empty());
-    let most = beside().map(|it| it.others.len()).max().unwrap_or(0);
-    let bytes = first.last().filter(|last| last[0] == kinds::END);
+    let main_records = threads.first().map_or(&[][..], Vec::as_slice);
+    let segments = segments(main_records);
+    let parallel = || segments.iter().filter(|it| !it.children.is_empty());
+    let max_children = parallel().map(|it| it.children.len()).max().unwrap_or(0);
+    let bytes = main_records.last().filter(|last| last[0] == kinds::END);
     let bytes = bytes.map_or(0, |last| last[1]);
-    if most == 0 || bytes == 0 {
-        return Err(NativeError::SharesNothing);
+    if max_children == 0 || bytes == 0 {
+        return Err(NativeError::NoSharedMemory);
     }
     // Who only waits for the others is none of them.
-    let works =
-        beside().any(|stretch| stretch.first.iter().any(|it| !matches!(it, Event::Work(_))));
-    let count = most + usize::from(works);
-    let meets = threads
+    let main_participates = parallel().any(|segment| {
+        segment
+            .main_events
+            .iter()
+            .any(|it| !matches!(it, Event::Compute(_)))
+    });
+    let count = max_children + usize::from(main_participates);
+    let partial_barrier = threads
         .iter()
         .flatten()
-        .find(|it| it[0] == kinds::MEET && it[1] != count as u64);
-    if let Some(meets) = meets {
-        return Err(NativeError::Barrier {
-            count: meets[1],
+        .find(|it| it[0] == kinds::BARRIER && it[1] != count as u64);
+    if let Some(partial_barrier) = partial_barrier {
+        return Err(NativeError::PartialBarrier {
+            count: partial_barrier[1],
             workers: count,
         });
     }
     let mut workers = vec![Vec::new(); count];
-    for Stretch { first, others } in stretches {
-        let is_alone = others.is_empty();
-        if is_alone || works {
+    for Segment {
+        main_events: first,
+        children,
+    } in segments
+    {
+        let is_serial = children.is_empty();
+        if is_serial || main_participates {
             workers[0].extend(first);
         }
-        for (worker, thread) in workers[usize::from(works)..].iter_mut().zip(others) {
+        for (worker, thread) in workers[usize::from(main_participates)..]
+            .iter_mut()
+            .zip(children)
+        {
             let records = threads.get(thread).map_or(&[][..], Vec::as_slice);
             worker.extend(records.iter().filter_map(event));
         }
@@ -199,36 +210,36 @@ fn merge(threads: &[Vec<Record>]) -> Result<Trace, NativeError> {
     }
     Ok(Trace {
         bytes,
-        is_by_page: true,
+        is_page_granular: true,
         workers,
     })
 }
 
 /// What the first thread has done, alone and beside others.
-fn stretches(first: &[Record]) -> Vec<Stretch> {
-    let (mut ended, mut now) = (Vec::new(), Stretch::default());
+fn segments(main_records: &[Record]) -> Vec<Segment> {
+    let (mut finished, mut current) = (Vec::new(), Segment::default());
     let mut running = BTreeSet::new();
-    for record in first {
+    for record in main_records {
         let [kind, thread, _] = *record;
         match kind {
-            kinds::BEGIN => {
+            kinds::SPAWN => {
                 if running.is_empty() {
-                    ended.push(mem::take(&mut now));
+                    finished.push(mem::take(&mut current));
                 }
                 running.insert(thread);
-                now.others.push(thread as usize);
+                current.children.push(thread as usize);
             }
             kinds::JOIN => {
                 if running.remove(&thread) && running.is_empty() {
-                    ended.push(mem::take(&mut now));
+                    finished.push(mem::take(&mut current));
                 }
             }
-            _ => now.first.extend(event(record)),
+            _ => current.main_events.extend(event(record)),
         }
     }
-    ended.push(now);
-    ended.retain(|it| !it.first.is_empty() || !it.others.is_empty());
-    ended
+    finished.push(current);
+    finished.retain(|it| !it.main_events.is_empty() || !it.children.is_empty());
+    finished
 }
 
 fn event(record: &Record) -> Option<Event> {
@@ -237,10 +248,10 @@ fn event(record: &Record) -> Option<Event> {
         kinds::READ => Event::Read(first, second),
         kinds::WRITE => Event::Write(first, second),
         // All meet there, so that it may as well be the end of a phase: that every model knows.
-        kinds::MEET => Event::EndPhase,
+        kinds::BARRIER => Event::EndPhase,
         kinds::LOCK => Event::Lock(first as u32),
         kinds::UNLOCK => Event::Unlock(first as u32),
-        kinds::WORK if first > 0 => Event::Work(first),
+        kinds::WORK if first > 0 => Event::Compute(first),
         _ => return None,
     })
 }

@@ -4,30 +4,34 @@
 use std::ops::Range;
 
 use plurix::Result;
-use plurix::team::{Event, Program, Region, Setup, Turn, Worker};
+use plurix::team::{Event, Phase, Program, Region, Setup, Worker};
 
 use super::Replay;
 
-pub(super) const LINE_BYTES: usize = 64;
+pub(super) const CACHE_LINE_BYTES: usize = 64;
 pub(super) const PAGE_BYTES: usize = 4096;
 
 /// What a recorded worker has of the memory.
 #[derive(Clone, Copy)]
-struct Share {
-    memory: Region<u8>,
+struct WorkerMemory {
+    region: Region<u8>,
     /// Of each page only this line, where nobody knows what was touched of it: others may have touched the same page at the
     /// same time, and not the same bytes.
-    line: Option<usize>,
+    cache_line: Option<usize>,
 }
 
-impl Share {
-    fn ranges(self, at: u64, bytes: u64) -> impl Iterator<Item = Range<usize>> {
-        let all = at as usize..(at + bytes) as usize;
-        let step = self.line.map_or(all.len().max(1), |_| PAGE_BYTES);
-        all.clone().step_by(step).map(move |first| match self.line {
-            Some(line) => first + line * LINE_BYTES..first + (line + 1) * LINE_BYTES,
-            None => all.clone(),
-        })
+impl WorkerMemory {
+    fn ranges(self, offset: u64, bytes: u64) -> impl Iterator<Item = Range<usize>> {
+        let all = offset as usize..(offset + bytes) as usize;
+        let step = self.cache_line.map_or(all.len().max(1), |_| PAGE_BYTES);
+        all.clone()
+            .step_by(step)
+            .map(move |first| match self.cache_line {
+                Some(line) => {
+                    first + line * CACHE_LINE_BYTES..first + (line + 1) * CACHE_LINE_BYTES
+                }
+                None => all.clone(),
+            })
     }
 }
 
@@ -40,78 +44,83 @@ impl Program for Replay {
         setup.region(self.trace.bytes as usize)
     }
 
-    fn phase(&self, worker: &mut Worker<'_>, memory: &Region<u8>, phase: u64) -> Result<Turn<u64>> {
+    fn phase(
+        &self,
+        worker: &mut Worker<'_>,
+        region: &Region<u8>,
+        phase: u64,
+    ) -> Result<Phase<u64>> {
         let events = &self.trace.workers[worker.index()];
         if phase == self.trace.phases() {
-            return Ok(Turn::Done(
+            return Ok(Phase::Done(
                 worker.reduce(events.len() as u64, |a, b| a + b)?,
             ));
         }
-        let line = worker.index() % (PAGE_BYTES / LINE_BYTES);
-        let share = Share {
-            memory: *memory,
-            line: self.trace.is_by_page.then_some(line),
+        let line = worker.index() % (PAGE_BYTES / CACHE_LINE_BYTES);
+        let memory = WorkerMemory {
+            region: *region,
+            cache_line: self.trace.is_page_granular.then_some(line),
         };
         let mut phases = events.split(|event| *event == Event::EndPhase);
-        play(
+        play_phase(
             worker,
-            share,
+            memory,
             phases.nth(phase as usize).unwrap_or_default(),
         )?;
-        Ok(Turn::Next)
+        Ok(Phase::Continue)
     }
 }
 
 /// Plays what one worker did in a phase.
-fn play(worker: &mut Worker<'_>, share: Share, events: &[Event]) -> Result<()> {
+fn play_phase(worker: &mut Worker<'_>, memory: WorkerMemory, events: &[Event]) -> Result<()> {
     let mut events = events;
     while let [event, rest @ ..] = events {
         events = rest;
         match *event {
             Event::Lock(lock) => {
                 let end = rest.iter().position(|event| *event == Event::Unlock(lock));
-                let (held, behind) = rest.split_at(end.unwrap_or(rest.len()));
-                events = behind.get(1..).unwrap_or_default();
+                let (held, tail) = rest.split_at(end.unwrap_or(rest.len()));
+                events = tail.get(1..).unwrap_or_default();
                 worker.atomically(lock, |worker| {
                     held.iter()
-                        .try_for_each(|event| touch(worker, share, event))?;
+                        .try_for_each(|event| play_access(worker, memory, event))?;
                     Ok(0_u8)
                 })?;
             }
-            Event::Meet => worker.barrier()?,
-            Event::Raise(flag, value) => worker.raise(flag, value)?,
-            Event::Await(flag, least) => worker.wait_raised(flag, least)?,
-            ref event => touch(worker, share, event)?,
+            Event::Barrier => worker.barrier()?,
+            Event::SetFlag(flag, value) => worker.set_flag(flag, value)?,
+            Event::WaitFlag(flag, min) => worker.wait_flag(flag, min)?,
+            ref event => play_access(worker, memory, event)?,
         }
     }
     Ok(())
 }
 
 /// Does what needs nobody else.
-fn touch(worker: &Worker<'_>, share: Share, event: &Event) -> Result<()> {
+fn play_access(worker: &Worker<'_>, memory: WorkerMemory, event: &Event) -> Result<()> {
     match *event {
-        Event::Read(at, bytes) => {
-            for range in share.ranges(at, bytes) {
-                let lent = worker.read(share.memory, range)?;
-                let lines = lent.iter().step_by(LINE_BYTES).copied();
+        Event::Read(offset, bytes) => {
+            for range in memory.ranges(offset, bytes) {
+                let slice = worker.read(memory.region, range)?;
+                let lines = slice.iter().step_by(CACHE_LINE_BYTES).copied();
                 std::hint::black_box(lines.fold(0, u8::wrapping_add));
             }
         }
-        Event::Write(at, bytes) => {
-            for range in share.ranges(at, bytes) {
-                let mut lent = worker.write(share.memory, range)?;
-                let lines = lent.iter_mut().step_by(LINE_BYTES);
+        Event::Write(offset, bytes) => {
+            for range in memory.ranges(offset, bytes) {
+                let mut slice = worker.write(memory.region, range)?;
+                let lines = slice.iter_mut().step_by(CACHE_LINE_BYTES);
                 lines.for_each(|byte| *byte = byte.wrapping_add(1));
             }
         }
         // Where workers cannot race, a counter of the team is the same to the others.
-        Event::Race(at) => drop(worker.fetch_add(at as u32, 1)?),
-        Event::Count(counter, value) => drop(worker.fetch_add(counter, value)?),
-        Event::Lock(_) | Event::Raise(..) | Event::Await(..) | Event::Meet => {
-            let why = "it takes a lock, or waits, while it has another lock: that is not played";
-            return Err(worker.abort(why));
+        Event::RacyAccess(offset) => drop(worker.fetch_add(offset as u32, 1)?),
+        Event::FetchAdd(counter, value) => drop(worker.fetch_add(counter, value)?),
+        Event::Lock(_) | Event::SetFlag(..) | Event::WaitFlag(..) | Event::Barrier => {
+            let reason = "it takes a lock, or waits, while it has another lock: that is not played";
+            return Err(worker.abort(reason));
         }
-        Event::EndPhase | Event::Unlock(_) | Event::Work(_) => {}
+        Event::EndPhase | Event::Unlock(_) | Event::Compute(_) => {}
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! What one worker does with its rows of one colour: plain loops over slices, wherever these are.
 
-use crate::plate::each_row;
+use crate::heat_grid::row_windows;
 
 /// Which half of the points. A point's neighbours are all of the other colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,7 +13,7 @@ pub enum Color {
 
 /// What is the same for all rows of a run.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Rule {
+pub struct Params {
     /// Points in a row of the grid, both colours and the edges included.
     pub side: usize,
     /// How far a point moves, in distances to the mean of its neighbours.
@@ -47,14 +47,14 @@ impl Color {
 /// the row below. The first and the last point of each row of the grid are the edge, and remain.
 ///
 /// # Panics
-/// If the slices are not rows of half grids of [`Rule::side`].
-pub fn relax(rule: &Rule, color: Color, first: usize, others: [&[f64]; 3], points: &mut [f64]) {
-    let half = rule.side.div_ceil(2);
-    let rows = Neighbours::of_rows(rule, color, first, others, points.len());
-    for (neighbours, row) in rows.zip(points.chunks_exact_mut(half)) {
-        let points = &mut row[neighbours.start..][..neighbours.left.len()];
-        for (point, mean) in points.iter_mut().zip(neighbours.means()) {
-            *point += rule.omega * (mean - *point);
+/// If the slices are not rows of half grids of [`Params::side`].
+pub fn relax(params: &Params, color: Color, first: usize, others: [&[f64]; 3], points: &mut [f64]) {
+    let half = params.side.div_ceil(2);
+    let rows = Neighbors::of_rows(params, color, first, others, points.len());
+    for (neighbors, row) in rows.zip(points.chunks_exact_mut(half)) {
+        let points = &mut row[neighbors.start..][..neighbors.left.len()];
+        for (point, mean) in points.iter_mut().zip(neighbors.means()) {
+            *point += params.omega * (mean - *point);
         }
     }
 }
@@ -63,32 +63,30 @@ pub fn relax(rule: &Rule, color: Color, first: usize, others: [&[f64]; 3], point
 /// are those of [`relax`].
 ///
 /// # Panics
-/// If the slices are not rows of half grids of [`Rule::side`].
+/// If the slices are not rows of half grids of [`Params::side`].
 #[must_use]
 pub fn residual(
-    rule: &Rule,
+    params: &Params,
     color: Color,
     first: usize,
     others: [&[f64]; 3],
     points: &[f64],
 ) -> f64 {
-    let half = rule.side.div_ceil(2);
-    let rows = Neighbours::of_rows(rule, color, first, others, points.len());
-    let distances = rows
-        .zip(points.chunks_exact(half))
-        .map(|(neighbours, row)| {
-            let points = &row[neighbours.start..][..neighbours.left.len()];
-            let pairs = points.iter().zip(neighbours.means());
-            pairs
-                .map(|(point, mean)| (mean - point).abs())
-                .fold(0.0, f64::max)
-        });
+    let half = params.side.div_ceil(2);
+    let rows = Neighbors::of_rows(params, color, first, others, points.len());
+    let distances = rows.zip(points.chunks_exact(half)).map(|(neighbors, row)| {
+        let points = &row[neighbors.start..][..neighbors.left.len()];
+        let pairs = points.iter().zip(neighbors.means());
+        pairs
+            .map(|(point, mean)| (mean - point).abs())
+            .fold(0.0, f64::max)
+    });
     distances.fold(0.0, f64::max)
 }
 
 /// The neighbours of the points of one colour in one row, but for its edges: as many of each kind
 /// as there are such points.
-struct Neighbours<'a> {
+struct Neighbors<'a> {
     /// The place of the first such point in its row of the half grid.
     start: usize,
     above: &'a [f64],
@@ -97,43 +95,44 @@ struct Neighbours<'a> {
     below: &'a [f64],
 }
 
-impl<'a> Neighbours<'a> {
+impl<'a> Neighbors<'a> {
     /// Those of each row. There must be as many of the other colour as there are `points`.
     fn of_rows(
-        rule: &Rule,
+        params: &Params,
         color: Color,
         first: usize,
         others: [&'a [f64]; 3],
         points: usize,
     ) -> impl Iterator<Item = Self> {
-        let side = rule.side;
+        let side = params.side;
         assert_eq!(others[0].len(), side.div_ceil(2), "rows of other lengths");
         assert_eq!(others[1].len(), points, "other rows");
-        let rows = (first..).zip(each_row(others));
+        let rows = (first..).zip(row_windows(others));
         rows.map(move |(row, others)| Self::of_row(color.offset(row), side, others))
     }
 
     /// `offset` is where the colour begins in the row of the grid. Point k of the row, in column
     /// 2k + offset, is between places k and k + 1 of the other colour if `offset` is 1, and between
     /// k - 1 and k if it is 0, when point 0 is the edge.
-    fn of_row(offset: usize, side: usize, [above, beside, below]: [&'a [f64]; 3]) -> Self {
+    fn of_row(offset: usize, side: usize, [above, same_row, below]: [&'a [f64]; 3]) -> Self {
         let start = 1 - offset;
         let end = (side - 1 - offset).div_ceil(2);
         let left = start + offset - 1;
         Self {
             start,
             above: &above[start..end],
-            left: &beside[left..][..end - start],
-            right: &beside[left + 1..][..end - start],
+            left: &same_row[left..][..end - start],
+            right: &same_row[left + 1..][..end - start],
             below: &below[start..end],
         }
     }
 
     /// Of each point's neighbours.
     fn means(&self) -> impl Iterator<Item = f64> {
-        let ends = self.above.iter().zip(self.below);
-        let sides = self.left.iter().zip(self.right);
-        ends.zip(sides)
+        let vertical = self.above.iter().zip(self.below);
+        let horizontal = self.left.iter().zip(self.right);
+        vertical
+            .zip(horizontal)
             .map(|((above, below), (left, right))| 0.25 * ((above + below) + (left + right)))
     }
 }
@@ -161,12 +160,12 @@ mod tests {
     }
 
     /// Half an iteration as the books write it, and the largest distance before it.
-    fn by_the_book(grid: &mut [Vec<f64>], color: Color, omega: f64) -> f64 {
+    fn reference_half_sweep(grid: &mut [Vec<f64>], color: Color, omega: f64) -> f64 {
         let mut residual = 0.0_f64;
         for i in 1..grid.len() - 1 {
             for j in (1..grid[0].len() - 1).filter(|&j| Color::of(i, j) == color) {
-                let ends = grid[i - 1][j] + grid[i + 1][j];
-                let mean = 0.25 * (ends + (grid[i][j - 1] + grid[i][j + 1]));
+                let vertical = grid[i - 1][j] + grid[i + 1][j];
+                let mean = 0.25 * (vertical + (grid[i][j - 1] + grid[i][j + 1]));
                 residual = residual.max((mean - grid[i][j]).abs());
                 grid[i][j] += omega * (mean - grid[i][j]);
             }
@@ -182,11 +181,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_kernel_does_what_the_books_say(
+        fn kernel_matches_reference(
             mut grid in grid(), is_red: bool, omega in 0.1..1.9, first in 1usize..20,
         ) {
             let side = grid[0].len();
-            let (rule, half) = (Rule { side, omega }, side.div_ceil(2));
+            let (params, half) = (Params { side, omega }, side.div_ceil(2));
             let [color, other] = if is_red { [Color::Red, Color::Black] } else { [Color::Black, Color::Red] };
             let first = 1 + (first - 1) % (grid.len() - 2);
             let others = half_grid(&grid, other);
@@ -201,16 +200,16 @@ mod tests {
                     &others[inner.end..inner.end + half],
                 ];
                 let part = &mut points[inner];
-                residuals = residuals.max(residual(&rule, color, rows.start, others, part));
-                relax(&rule, color, rows.start, others, part);
+                residuals = residuals.max(residual(&params, color, rows.start, others, part));
+                relax(&params, color, rows.start, others, part);
             }
-            prop_assert_eq!(residuals, by_the_book(&mut grid, color, omega));
+            prop_assert_eq!(residuals, reference_half_sweep(&mut grid, color, omega));
             prop_assert_eq!(points, half_grid(&grid, color));
             prop_assert_eq!(others, half_grid(&grid, other));
         }
 
         #[test]
-        fn the_colors_share_each_row(row in 0usize..9, side in 1usize..99) {
+        fn colors_partition_each_row(row in 0usize..9, side in 1usize..99) {
             let [red, black] = [Color::Red, Color::Black].map(|color| color.count(row, side));
             prop_assert_eq!(red + black, side);
             prop_assert!(red.abs_diff(black) <= 1);

@@ -26,10 +26,10 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{BadOption, Checked, Possible, Report};
-use crate::team::{Checksum, OptionProgram};
+use crate::app::{InvalidOption, Report, Validate, Validated};
+use crate::team::{Checksum, SyntheticProgram};
 
-pub use crate::plate::{EDGE, Outcome};
+pub use crate::heat_grid::{EDGE_TEMPERATURE, Outcome};
 pub use kernel::Color;
 
 /// What a run computes.
@@ -65,19 +65,19 @@ impl Default for SorOptions {
 }
 
 /// The largest side, whose grid has 8 GiB.
-const SIDE_MAX: u64 = 1 << 15;
+const MAX_SIDE: u64 = 1 << 15;
 
 /// A run that was found possible.
-pub type Sor = Checked<SorOptions>;
+pub type Sor = Validated<SorOptions>;
 
-impl Possible for SorOptions {
-    fn check(&self) -> Result<(), BadOption> {
+impl Validate for SorOptions {
+    fn validate(&self) -> Result<(), InvalidOption> {
         let SorOptions { side, omega, .. } = *self;
-        BadOption::check("--side", side, 3..=SIDE_MAX)?;
+        InvalidOption::check_range("--side", side, 3..=MAX_SIDE)?;
         // A value that is no number is outside of this range, too.
         if !(omega > 0.0 && omega < 2.0) {
-            let range = "a number above 0 and below 2";
-            return Err(BadOption::new("--omega", omega, range));
+            let expected = "a number above 0 and below 2";
+            return Err(InvalidOption::new("--omega", omega, expected));
         }
         Ok(())
     }
@@ -92,14 +92,14 @@ impl Sor {
 
     /// Places in a row of a half grid.
     #[must_use]
-    pub fn half(&self) -> usize {
+    pub fn half_width(&self) -> usize {
         self.side().div_ceil(2)
     }
 
     /// What the kernel must know of the run.
     #[must_use]
-    pub fn rule(&self) -> kernel::Rule {
-        kernel::Rule {
+    pub fn params(&self) -> kernel::Params {
+        kernel::Params {
             side: self.side(),
             omega: self.options().omega,
         }
@@ -112,7 +112,7 @@ impl Sor {
     /// If they are not as many of either.
     #[must_use]
     pub fn outcome(&self, first: usize, red: &[f64], black: &[f64], residual: f64) -> Outcome {
-        let (side, half) = (self.side(), self.half());
+        let (side, half) = (self.side(), self.half_width());
         assert_eq!(red.len(), black.len(), "other rows of the other colour");
         let mut checksum = Checksum::default();
         let mut center = 0.0;
@@ -136,7 +136,7 @@ impl Sor {
     }
 }
 
-impl OptionProgram for Sor {
+impl SyntheticProgram for Sor {
     const NAME: &'static str = "sor";
 
     /// One to begin, and one to look at what was found.
@@ -144,15 +144,15 @@ impl OptionProgram for Sor {
         2 * self.options().iterations + 2
     }
 
-    fn report(&self, found: &Outcome) -> Report {
-        found.report()
+    fn report(&self, outcome: &Outcome) -> Report {
+        outcome.report()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::team::app::tests::{check_refusal, check_threads};
+    use crate::team::app::tests::{check_rejected, check_threads};
 
     fn run(side: u64, iterations: u64, omega: f64) -> Sor {
         let options = SorOptions {
@@ -164,35 +164,38 @@ mod tests {
     }
 
     #[test]
-    fn impossible_runs_are_refused() {
-        let possible = SorOptions::default();
-        for side in [0, 2, SIDE_MAX + 1, u64::MAX] {
-            check_refusal(SorOptions { side, ..possible }, "--side", side);
+    fn invalid_options_are_rejected() {
+        let valid = SorOptions::default();
+        for side in [0, 2, MAX_SIDE + 1, u64::MAX] {
+            check_rejected(SorOptions { side, ..valid }, "--side", side);
         }
         for omega in [0.0, -1.0, 2.0, f64::INFINITY, f64::NAN] {
-            let options = SorOptions { omega, ..possible };
+            let options = SorOptions { omega, ..valid };
             assert_eq!(Sor::new(options).unwrap_err().option, "--omega");
         }
     }
 
     #[test]
-    fn the_center_takes_a_quarter_of_the_heat() {
+    fn center_converges_to_quarter_of_edge_temperature() {
         // Plates with one hot edge each add up to one that is hot all around, and so everywhere.
         for side in [17, 33] {
             let outcome = run(side, 500, 1.83).serial();
-            assert!((outcome.center - EDGE / 4.0).abs() < 1e-12, "{outcome:?}");
+            assert!(
+                (outcome.center - EDGE_TEMPERATURE / 4.0).abs() < 1e-12,
+                "{outcome:?}"
+            );
             assert!(outcome.residual < 1e-12);
         }
     }
 
     #[test]
-    fn relaxing_further_ends_earlier() {
+    fn over_relaxation_converges_faster() {
         let [slow, fast] = [1.0, 1.8].map(|omega| run(33, 60, omega).serial().residual);
         assert!(fast < slow / 100.0, "{fast} and {slow}");
     }
 
     #[test]
-    fn any_number_of_threads_finds_the_same() {
+    fn result_is_independent_of_thread_count() {
         for (side, iterations) in [(3, 1), (4, 7), (5, 2), (9, 31), (24, 10), (65, 33)] {
             check_threads(SorOptions {
                 side,

@@ -1,11 +1,11 @@
 //! The run by a team of stations: a phase computes all points of one colour.
 
 use plurix::Result;
-use plurix::team::{Program, Region, Setup, Turn, Worker};
+use plurix::team::{Phase, Program, Region, Setup, Worker};
 
 use super::kernel::{relax, residual};
 use super::{Color, Outcome, Sor};
-use crate::plate::{self, around};
+use crate::heat_grid::{self, split_halo};
 use crate::team::inner_rows;
 
 impl Program for Sor {
@@ -14,8 +14,11 @@ impl Program for Sor {
     type Output = Outcome;
 
     fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<[Region<f64>; 2]> {
-        let points = self.half() * self.side();
-        Ok([plate::grid(setup, points)?, plate::grid(setup, points)?])
+        let points = self.half_width() * self.side();
+        Ok([
+            heat_grid::alloc_grid(setup, points)?,
+            heat_grid::alloc_grid(setup, points)?,
+        ])
     }
 
     fn phase(
@@ -23,30 +26,30 @@ impl Program for Sor {
         worker: &mut Worker<'_>,
         &[red, black]: &[Region<f64>; 2],
         phase: u64,
-    ) -> Result<Turn<Outcome>> {
+    ) -> Result<Phase<Outcome>> {
         if phase == 0 {
             let hot = |color: Color| color.count(0, self.side());
             let grids = [(red, hot(Color::Red)), (black, hot(Color::Black))];
-            plate::begin(worker, self.side(), self.half(), grids)?;
-            return Ok(Turn::Next);
+            heat_grid::initialize_grids(worker, self.side(), self.half_width(), grids)?;
+            return Ok(Phase::Continue);
         }
         if phase <= 2 * self.options().iterations {
             match phase % 2 {
                 1 => self.half_sweep(worker, Color::Red, red, black)?,
                 _ => self.half_sweep(worker, Color::Black, black, red)?,
             }
-            return Ok(Turn::Next);
+            return Ok(Phase::Continue);
         }
 
-        let of_red = self.distance(worker, Color::Red, red, black)?;
-        let of_black = self.distance(worker, Color::Black, black, red)?;
-        let (half, rows) = (self.half(), worker.part(self.side()));
+        let red_residual = self.local_residual(worker, Color::Red, red, black)?;
+        let black_residual = self.local_residual(worker, Color::Black, black, red)?;
+        let (half, rows) = (self.half_width(), worker.chunk(self.side()));
         let own = rows.start * half..rows.end * half;
         let outcome = {
             let (red, black) = (worker.read(red, own.clone())?, worker.read(black, own)?);
-            self.outcome(rows.start, &red, &black, of_red.max(of_black))
+            self.outcome(rows.start, &red, &black, red_residual.max(black_residual))
         };
-        Ok(Turn::Done(worker.reduce(outcome, Outcome::and)?))
+        Ok(Phase::Done(worker.reduce(outcome, Outcome::merge)?))
     }
 }
 
@@ -59,14 +62,14 @@ impl Sor {
         grid: Region<f64>,
         other: Region<f64>,
     ) -> Result<()> {
-        let (half, rows) = (self.half(), inner_rows(worker, self.side()));
+        let (half, rows) = (self.half_width(), inner_rows(worker, self.side()));
         let others = worker.read(other, (rows.start - 1) * half..(rows.end + 1) * half)?;
         let mut points = worker.write(grid, rows.start * half..rows.end * half)?;
         relax(
-            &self.rule(),
+            &self.params(),
             color,
             rows.start,
-            around(&others, half),
+            split_halo(&others, half),
             &mut points,
         );
         Ok(())
@@ -74,17 +77,17 @@ impl Sor {
 
     /// The largest distance of one of the worker's points of one colour from the mean of its
     /// neighbours.
-    fn distance(
+    fn local_residual(
         &self,
         worker: &Worker<'_>,
         color: Color,
         grid: Region<f64>,
         other: Region<f64>,
     ) -> Result<f64> {
-        let (half, rows) = (self.half(), inner_rows(worker, self.side()));
+        let (half, rows) = (self.half_width(), inner_rows(worker, self.side()));
         let others = worker.read(other, (rows.start - 1) * half..(rows.end + 1) * half)?;
         let points = worker.read(grid, rows.start * half..rows.end * half)?;
-        let others = around(&others, half);
-        Ok(residual(&self.rule(), color, rows.start, others, &points))
+        let others = split_halo(&others, half);
+        Ok(residual(&self.params(), color, rows.start, others, &points))
     }
 }

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use plurix::{ErrorKind, Ptr, Result, Transaction, plain};
 
 use super::output::Output;
-use super::{Found, Sort, generate};
+use super::{Outcome, Sort, generate};
 use crate::app::{AppError, Report};
 use crate::team::app::{TeamApp, TeamProgram};
-use crate::team::{Places, TeamArguments};
+use crate::team::{Placement, TeamArguments};
 
 /// Options of the sort.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
@@ -77,7 +77,7 @@ pub(crate) struct Settings {
 
 pub(crate) fn new(
     options: Options,
-    places: Places,
+    placement: Placement,
 ) -> std::result::Result<TeamApp<TeamSort>, AppError> {
     let output = options.out.as_deref().map(Output::new).transpose()?;
     output.as_ref().map(Output::check).transpose()?;
@@ -86,9 +86,9 @@ pub(crate) fn new(
     {
         generate(&options.input, keys, options.seed)?;
     }
-    let workers = places.stations as usize * usize::from(options.team.workers);
+    let workers = placement.stations as usize * usize::from(options.team.workers);
     let sort = TeamSort::with_output(&options.input, output, workers)?;
-    TeamApp::new(sort, options.team, places)
+    TeamApp::new(sort, options.team, placement)
 }
 
 impl TeamSort {
@@ -111,7 +111,7 @@ impl TeamSort {
     }
 
     /// Refuses a file that no longer has so many keys.
-    pub(super) fn check_keys(&self, keys: u64) -> std::result::Result<(), AppError> {
+    pub(super) fn check_key_count(&self, keys: u64) -> std::result::Result<(), AppError> {
         if self.sort.keys() as u64 == keys {
             return Ok(());
         }
@@ -172,7 +172,7 @@ impl TeamProgram for TeamSort {
             Self::with_output(Path::new(input), output, settings.workers as usize)
         });
         let sort = sort.map_err(|error| tx.abort(error))?;
-        let checked = sort.check_keys(settings.keys);
+        let checked = sort.check_key_count(settings.keys);
         checked.map_err(|error| tx.abort(error))?;
         Ok(sort)
     }
@@ -187,13 +187,18 @@ impl TeamProgram for TeamSort {
         prepared.unwrap_or(Ok(()))
     }
 
-    fn judge(&self, found: &Found, verifies: bool) -> std::result::Result<Report, AppError> {
-        let mut report = Report::of(found.checksum()).with("keys", found.output.keys);
-        let mut is_right = found.is_right();
-        if is_right && let Some(output) = &self.output {
-            is_right = output.finish(&found.input, verifies)?;
+    fn verify_and_report(
+        &self,
+        outcome: &Outcome,
+        verify: bool,
+    ) -> std::result::Result<Report, AppError> {
+        let mut report =
+            Report::with_checksum(outcome.checksum()).with("keys", outcome.output.keys);
+        let mut is_correct = outcome.is_correct();
+        if is_correct && let Some(output) = &self.output {
+            is_correct = output.finish(&outcome.input, verify)?;
         }
-        report.verified = Some(is_right);
+        report.verified = Some(is_correct);
         Ok(report)
     }
 }

@@ -12,7 +12,7 @@ use zerocopy::little_endian::U64;
 use crate::app::AppError;
 
 /// How many keys are read or written at once.
-pub const PIECE_KEYS: usize = 1 << 17;
+pub const CHUNK_KEYS: usize = 1 << 17;
 
 const KEY_BYTES: u64 = size_of::<u64>() as u64;
 
@@ -32,34 +32,34 @@ pub fn open(path: &Path) -> Result<(File, u64), AppError> {
 
 /// Reads the keys from the one of number `first` on.
 pub fn read(file: &File, first: usize, keys: &mut [u64]) -> io::Result<()> {
-    let mut place = first as u64 * KEY_BYTES;
-    for piece in keys.chunks_mut(PIECE_KEYS) {
-        file.read_exact_at(piece.as_mut_bytes(), place)?;
-        for key in &mut *piece {
+    let mut offset = first as u64 * KEY_BYTES;
+    for chunk in keys.chunks_mut(CHUNK_KEYS) {
+        file.read_exact_at(chunk.as_mut_bytes(), offset)?;
+        for key in &mut *chunk {
             *key = u64::from_le(*key);
         }
-        place += piece.len() as u64 * KEY_BYTES;
+        offset += chunk.len() as u64 * KEY_BYTES;
     }
     Ok(())
 }
 
 /// Writes keys after what has been written before.
 pub fn write(out: &mut (impl Write + ?Sized), keys: &[u64]) -> io::Result<()> {
-    for piece in keys.chunks(PIECE_KEYS) {
-        let piece: Vec<U64> = piece.iter().copied().map(U64::new).collect();
-        out.write_all(piece.as_bytes())?;
+    for chunk in keys.chunks(CHUNK_KEYS) {
+        let chunk: Vec<U64> = chunk.iter().copied().map(U64::new).collect();
+        out.write_all(chunk.as_bytes())?;
     }
     Ok(())
 }
 
 /// Writes keys to a file, to where the one of number `first` on belong.
 pub fn write_at(file: &File, first: usize, keys: &[u64]) -> io::Result<()> {
-    let mut place = first as u64 * KEY_BYTES;
-    for piece in keys.chunks(PIECE_KEYS) {
-        let mut bytes = Vec::with_capacity(size_of_val(piece));
-        write(&mut bytes, piece)?;
-        file.write_all_at(&bytes, place)?;
-        place += bytes.len() as u64;
+    let mut offset = first as u64 * KEY_BYTES;
+    for chunk in keys.chunks(CHUNK_KEYS) {
+        let mut bytes = Vec::with_capacity(size_of_val(chunk));
+        write(&mut bytes, chunk)?;
+        file.write_all_at(&bytes, offset)?;
+        offset += bytes.len() as u64;
     }
     Ok(())
 }
@@ -69,15 +69,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_byte_comes_first() {
+    fn keys_are_little_endian() {
         let mut bytes = Vec::new();
         write(&mut bytes, &[0x0102, u64::MAX - 1]).unwrap();
         assert_eq!(bytes[..9], [2, 1, 0, 0, 0, 0, 0, 0, 0xfe]);
     }
 
     #[test]
-    fn parts_are_written_where_they_belong() {
-        let keys: Vec<u64> = (0..2 * PIECE_KEYS as u64).collect();
+    fn write_at_uses_key_offset() {
+        let keys: Vec<u64> = (0..2 * CHUNK_KEYS as u64).collect();
         let mut expected = Vec::new();
         write(&mut expected, &keys).unwrap();
         let file = tempfile::NamedTempFile::new().unwrap();
@@ -87,11 +87,11 @@ mod tests {
     }
 
     #[test]
-    fn a_block_is_read_where_it_is() {
-        let keys: Vec<u64> = (0..3 * PIECE_KEYS as u64).collect();
+    fn read_uses_key_offset() {
+        let keys: Vec<u64> = (0..3 * CHUNK_KEYS as u64).collect();
         let mut file = tempfile::tempfile().unwrap();
         write(&mut file, &keys).unwrap();
-        let mut block = vec![0; 2 * PIECE_KEYS + 5];
+        let mut block = vec![0; 2 * CHUNK_KEYS + 5];
         read(&file, 7, &mut block).unwrap();
         assert!(block == keys[7..][..block.len()]);
     }

@@ -18,27 +18,27 @@ pub fn sample(block: &[u64], samples: &mut [u64; SAMPLES]) -> usize {
 /// Where to cut the range of all keys so that each of `workers` gets about as many, as the samples of
 /// all blocks show it. A key that is a cut belongs above it. The samples are sorted.
 #[must_use]
-pub fn cuts(samples: &mut [u64], workers: usize) -> Vec<u64> {
+pub fn choose_splitters(samples: &mut [u64], workers: usize) -> Vec<u64> {
     samples.sort_unstable();
-    let cut = |worker| samples.get(worker * samples.len() / workers).copied();
+    let splitter = |worker| samples.get(worker * samples.len() / workers).copied();
     (1..workers)
-        .map(|worker| cut(worker).unwrap_or(0))
+        .map(|worker| splitter(worker).unwrap_or(0))
         .collect()
 }
 
-/// Copies `block` to `parted`, the keys for the first worker first. Sets `starts` to where the keys
+/// Copies `block` to `partitioned`, the keys for the first worker first. Sets `starts` to where the keys
 /// of each worker begin, and behind these, to the number of all keys.
 ///
 /// # Panics
 /// If there is not one more of `starts` than workers, or not room for all keys.
-pub fn partition(block: &[u64], cuts: &[u64], parted: &mut [u64], starts: &mut [u64]) {
+pub fn partition(block: &[u64], splitters: &[u64], partitioned: &mut [u64], starts: &mut [u64]) {
     assert_eq!(
         starts.len(),
-        cuts.len() + 2,
+        splitters.len() + 2,
         "a start for each worker, and the end"
     );
-    assert_eq!(parted.len(), block.len(), "as many keys out as in");
-    let worker = |key: u64| cuts.partition_point(|&cut| cut <= key);
+    assert_eq!(partitioned.len(), block.len(), "as many keys out as in");
+    let worker = |key: u64| splitters.partition_point(|&splitter| splitter <= key);
     starts.fill(0);
     for &key in block {
         starts[worker(key) + 1] += 1;
@@ -46,11 +46,11 @@ pub fn partition(block: &[u64], cuts: &[u64], parted: &mut [u64], starts: &mut [
     for index in 1..starts.len() {
         starts[index] += starts[index - 1];
     }
-    let mut places = starts.to_vec();
+    let mut offsets = starts.to_vec();
     for &key in block {
-        let place = &mut places[worker(key)];
-        parted[*place as usize] = key;
-        *place += 1;
+        let offset = &mut offsets[worker(key)];
+        partitioned[*offset as usize] = key;
+        *offset += 1;
     }
 }
 
@@ -63,19 +63,19 @@ pub fn bucket(starts: &[u64], worker: usize) -> Range<usize> {
     starts[worker] as usize..starts[worker + 1] as usize
 }
 
-/// Copies the keys that each block has for a worker to `part`, and sorts them there.
+/// Copies the keys that each block has for a worker to `output`, and sorts them there.
 ///
 /// # Panics
-/// If they are not as many as `part` has places.
-pub fn gather<'a>(buckets: impl IntoIterator<Item = &'a [u64]>, part: &mut [u64]) {
-    let mut rest = &mut *part;
+/// If they are not as many as `output` has places.
+pub fn gather<'a>(buckets: impl IntoIterator<Item = &'a [u64]>, output: &mut [u64]) {
+    let mut rest = &mut *output;
     for bucket in buckets {
-        let place;
-        (place, rest) = rest.split_at_mut(bucket.len());
-        place.copy_from_slice(bucket);
+        let target;
+        (target, rest) = rest.split_at_mut(bucket.len());
+        target.copy_from_slice(bucket);
     }
     assert!(rest.is_empty(), "{} keys are missing", rest.len());
-    part.sort_unstable();
+    output.sort_unstable();
 }
 
 #[cfg(test)]
@@ -102,27 +102,27 @@ mod tests {
         }
 
         #[test]
-        fn a_partition_keeps_the_keys_and_respects_the_cuts(
+        fn partition_preserves_keys_and_respects_splitters(
             block in keys(), mut samples in keys(), workers in 1usize..9,
         ) {
-            let cuts = cuts(&mut samples, workers);
-            prop_assert_eq!(cuts.len(), workers - 1);
-            prop_assert!(cuts.is_sorted());
-            let (mut parted, mut starts) = (vec![0; block.len()], vec![9; workers + 1]);
-            partition(&block, &cuts, &mut parted, &mut starts);
+            let splitters = choose_splitters(&mut samples, workers);
+            prop_assert_eq!(splitters.len(), workers - 1);
+            prop_assert!(splitters.is_sorted());
+            let (mut partitioned, mut starts) = (vec![0; block.len()], vec![9; workers + 1]);
+            partition(&block, &splitters, &mut partitioned, &mut starts);
             let mut end = 0;
             for worker in 0..workers {
                 let bucket = bucket(&starts, worker);
                 prop_assert_eq!(bucket.start, end);
                 end = bucket.end;
-                for &key in &parted[bucket] {
-                    prop_assert!(worker == 0 || cuts[worker - 1] <= key);
-                    prop_assert!(worker == workers - 1 || key < cuts[worker]);
+                for &key in &partitioned[bucket] {
+                    prop_assert!(worker == 0 || splitters[worker - 1] <= key);
+                    prop_assert!(worker == workers - 1 || key < splitters[worker]);
                 }
             }
             prop_assert_eq!(end, block.len());
             let mut sorted = vec![0; block.len()];
-            gather([&parted[..end / 3], &parted[end / 3..]], &mut sorted);
+            gather([&partitioned[..end / 3], &partitioned[end / 3..]], &mut sorted);
             let mut expected = block;
             expected.sort_unstable();
             prop_assert_eq!(sorted, expected);
@@ -130,13 +130,18 @@ mod tests {
     }
 
     #[test]
-    fn random_keys_are_cut_fairly() {
+    fn random_keys_give_balanced_buckets() {
         let mut generator = crate::bank::SplitMix64::new(1);
-        let block: Vec<u64> = (0..100_000).map(|_| generator.draw()).collect();
+        let block: Vec<u64> = (0..100_000).map(|_| generator.next_u64()).collect();
         let mut samples = [0; SAMPLES];
         sample(&block, &mut samples);
-        let (mut parted, mut starts) = (vec![0; block.len()], [0; 5]);
-        partition(&block, &cuts(&mut samples, 4), &mut parted, &mut starts);
+        let (mut partitioned, mut starts) = (vec![0; block.len()], [0; 5]);
+        partition(
+            &block,
+            &choose_splitters(&mut samples, 4),
+            &mut partitioned,
+            &mut starts,
+        );
         let largest = (0..4).map(|worker| bucket(&starts, worker).len()).max();
         assert!(largest < Some(40_000), "{starts:?}");
     }

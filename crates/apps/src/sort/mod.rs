@@ -20,8 +20,8 @@
 //! [`Program`](plurix::team::Program) is the whole run.
 
 mod app;
+mod digest;
 pub mod file;
-mod found;
 pub mod kernel;
 mod output;
 mod team;
@@ -29,16 +29,16 @@ mod team;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use plurix::team::run_by_threads;
+use plurix::team::run_on_threads;
 
 use crate::app::AppError;
+use crate::atomic_file::write_file;
 use crate::bank::SplitMix64;
-use crate::output::write_file;
 
 pub(crate) use app::new;
 pub use app::{Options, TeamSort};
-pub use found::{Digest, Found};
-pub use team::Desks;
+pub use digest::{Digest, Outcome};
+pub use team::Regions;
 
 /// A file of keys to be sorted.
 #[derive(Debug)]
@@ -78,11 +78,11 @@ impl Sort {
 
     /// The whole run by so many threads of this process, on plain memory: what any other way to sort the keys
     /// is compared with.
-    pub fn by_threads(&self, workers: u16) -> Result<Found, AppError> {
+    pub fn run_on_threads(&self, workers: u16) -> Result<Outcome, AppError> {
         let sort = TeamSort::new(&self.input, workers.into())?;
-        sort.check_keys(self.keys)?;
-        let found = run_by_threads(workers, &sort)?;
-        Ok(found.into_iter().next().expect("there is a worker"))
+        sort.check_key_count(self.keys)?;
+        let outcomes = run_on_threads(workers, &sort)?;
+        Ok(outcomes.into_iter().next().expect("there is a worker"))
     }
 }
 
@@ -90,12 +90,12 @@ impl Sort {
 pub fn generate(path: &Path, keys: u64, seed: u64) -> Result<(), AppError> {
     let mut generator = SplitMix64::new(seed);
     write_file(path, |out| {
-        let mut left = keys;
-        while left > 0 {
-            let count = left.min(file::PIECE_KEYS as u64);
-            let piece: Vec<u64> = (0..count).map(|_| generator.draw()).collect();
-            file::write(out, &piece)?;
-            left -= count;
+        let mut remaining = keys;
+        while remaining > 0 {
+            let count = remaining.min(file::CHUNK_KEYS as u64);
+            let chunk: Vec<u64> = (0..count).map(|_| generator.next_u64()).collect();
+            file::write(out, &chunk)?;
+            remaining -= count;
         }
         Ok(())
     })
@@ -105,7 +105,7 @@ pub fn generate(path: &Path, keys: u64, seed: u64) -> Result<(), AppError> {
 mod tests {
     use tempfile::TempDir;
 
-    use super::found::Part;
+    use super::digest::PartitionSummary;
     use super::*;
 
     /// A directory with a file of `keys`, and the run that sorts it.
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_hold_no_keys_are_refused() {
+    fn missing_or_misaligned_file_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let input = directory.path().join("keys");
         assert!(matches!(Sort::new(&input), Err(AppError::File { .. })));
@@ -128,32 +128,32 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_becomes_shorter_is_noticed_by_everybody() {
+    fn truncated_input_is_detected() {
         let (_directory, sort) = run(&[3, 2, 1, 0]);
         let input = File::options().write(true).open(sort.input());
         input.unwrap().set_len(16).unwrap();
         for workers in [1, 2, 3] {
-            let sorted = sort.by_threads(workers);
+            let sorted = sort.run_on_threads(workers);
             assert!(matches!(sorted, Err(AppError::Input(_))));
         }
     }
 
     #[test]
-    fn generated_keys_are_those_of_the_seed() {
+    fn generated_keys_match_seed() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("keys");
-        let count = file::PIECE_KEYS as u64 + 3;
+        let count = file::CHUNK_KEYS as u64 + 3;
         generate(&path, count, 7).unwrap();
         let (file, keys) = file::open(&path).unwrap();
         assert_eq!(keys, count);
-        let mut found = vec![0; keys as usize];
-        file::read(&file, 0, &mut found).unwrap();
+        let mut actual = vec![0; keys as usize];
+        file::read(&file, 0, &mut actual).unwrap();
         let mut generator = SplitMix64::new(7);
-        assert!(found.iter().all(|&key| key == generator.draw()));
+        assert!(actual.iter().all(|&key| key == generator.next_u64()));
     }
 
     #[test]
-    fn any_number_of_threads_finds_the_same() {
+    fn result_is_independent_of_thread_count() {
         let mut generator = SplitMix64::new(11);
         for (count, largest) in [
             (0, 1),
@@ -163,13 +163,17 @@ mod tests {
             (1000, 10),
             (20_011, u64::MAX),
         ] {
-            let mut keys: Vec<u64> = (0..count).map(|_| generator.below(largest)).collect();
+            let mut keys: Vec<u64> = (0..count).map(|_| generator.next_below(largest)).collect();
             let (_directory, sort) = run(&keys);
             keys.sort_unstable();
-            let expected = Found::new(Digest::of(&keys), &[Part::of(&keys)]);
-            assert!(expected.is_right());
+            let expected = Outcome::new(Digest::of(&keys), &[PartitionSummary::of(&keys)]);
+            assert!(expected.is_correct());
             for workers in [1, 2, 3, 5, 8] {
-                assert_eq!(sort.by_threads(workers).unwrap(), expected, "by {workers}");
+                assert_eq!(
+                    sort.run_on_threads(workers).unwrap(),
+                    expected,
+                    "by {workers}"
+                );
             }
         }
     }

@@ -6,22 +6,22 @@ use std::path::{Path, PathBuf};
 
 use super::{Digest, file};
 use crate::app::AppError;
-use crate::output::check_file;
+use crate::atomic_file::check_writable;
 
 /// The sorted file, and the one that it is made in.
 #[derive(Debug, Clone)]
 pub(super) struct Output {
     path: PathBuf,
-    part: PathBuf,
+    temp_path: PathBuf,
 }
 
 impl Output {
     pub(super) fn new(path: &Path) -> Result<Self, AppError> {
         let path = std::path::absolute(path).map_err(AppError::file(path))?;
-        let mut part = path.clone().into_os_string();
-        part.push(".part");
-        let part = part.into();
-        Ok(Self { path, part })
+        let mut temp_path = path.clone().into_os_string();
+        temp_path.push(".part");
+        let temp_path = temp_path.into();
+        Ok(Self { path, temp_path })
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -30,7 +30,7 @@ impl Output {
 
     /// Checks that it can be written, so that a mistake shows before the work.
     pub(super) fn check(&self) -> Result<(), AppError> {
-        check_file(&self.path)?;
+        check_writable(&self.path)?;
         if fs::metadata(&self.path).is_ok_and(|metadata| !metadata.is_file()) {
             let path = self.path.display();
             return Err(AppError::Input(format!(
@@ -42,29 +42,33 @@ impl Output {
 
     /// Makes room for so many keys.
     pub(super) fn prepare(&self, keys: usize) -> Result<(), AppError> {
-        let made = File::create(&self.part).and_then(|part| part.set_len(bytes(keys)));
-        made.map_err(AppError::file(&self.part))
+        let created = File::create(&self.temp_path).and_then(|file| file.set_len(bytes(keys)));
+        created.map_err(AppError::file(&self.temp_path))
     }
 
     /// Writes some keys to where they belong. To do it again changes nothing.
     pub(super) fn write(&self, first: usize, keys: &[u64]) -> Result<(), AppError> {
-        let opened = File::options().write(true).open(&self.part);
-        let written = opened.and_then(|part| file::write_at(&part, first, keys));
-        written.map_err(AppError::file(&self.part))
+        let opened = File::options().write(true).open(&self.temp_path);
+        let written = opened.and_then(|file| file::write_at(&file, first, keys));
+        written.map_err(AppError::file(&self.temp_path))
     }
 
-    /// Reads the whole file, in its place or beside it, if `verifies`; returns whether it holds the
+    /// Reads the whole file, in its place or beside it, if `verify`; returns whether it holds the
     /// keys of `digest` in their order. Then it takes its place, unless it is wrong.
-    pub(super) fn finish(&self, digest: &Digest, verifies: bool) -> Result<bool, AppError> {
-        let is_beside = self.part.exists();
-        let found = if is_beside { &self.part } else { &self.path };
-        if verifies && !is_sorted(found, digest)? {
+    pub(super) fn finish(&self, digest: &Digest, verify: bool) -> Result<bool, AppError> {
+        let has_temp_file = self.temp_path.exists();
+        let current = if has_temp_file {
+            &self.temp_path
+        } else {
+            &self.path
+        };
+        if verify && !is_sorted(current, digest)? {
             return Ok(false);
         }
-        if is_beside {
-            let whole = File::open(&self.part).and_then(|part| part.sync_all());
-            let placed = whole.and_then(|()| fs::rename(&self.part, &self.path));
-            placed.map_err(AppError::file(&self.path))?;
+        if has_temp_file {
+            let synced = File::open(&self.temp_path).and_then(|file| file.sync_all());
+            let renamed = synced.and_then(|()| fs::rename(&self.temp_path, &self.path));
+            renamed.map_err(AppError::file(&self.path))?;
         }
         Ok(true)
     }
@@ -77,20 +81,20 @@ fn bytes(keys: usize) -> u64 {
 /// Whether a file holds the keys of `digest`, in their order.
 fn is_sorted(path: &Path, digest: &Digest) -> Result<bool, AppError> {
     let (opened, count) = file::open(path)?;
-    let mut found = Digest::default();
+    let mut actual = Digest::default();
     let mut largest = 0;
     let mut is_sorted = true;
-    let mut piece = vec![0; file::PIECE_KEYS];
+    let mut chunk = vec![0; file::CHUNK_KEYS];
     let mut first = 0;
     while first < count as usize {
-        let keys = piece.len().min(count as usize - first);
-        file::read(&opened, first, &mut piece[..keys]).map_err(AppError::file(path))?;
-        is_sorted &= largest <= piece[0] && piece[..keys].is_sorted();
-        largest = piece[keys - 1];
-        found = found.and(Digest::of(&piece[..keys]));
+        let keys = chunk.len().min(count as usize - first);
+        file::read(&opened, first, &mut chunk[..keys]).map_err(AppError::file(path))?;
+        is_sorted &= largest <= chunk[0] && chunk[..keys].is_sorted();
+        largest = chunk[keys - 1];
+        actual = actual.merge(Digest::of(&chunk[..keys]));
         first += keys;
     }
-    Ok(is_sorted && found == *digest)
+    Ok(is_sorted && actual == *digest)
 }
 
 #[cfg(test)]
@@ -98,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_takes_its_place_when_it_is_right() {
+    fn output_is_renamed_only_if_correct() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("sorted");
         let output = Output::new(&path).unwrap();

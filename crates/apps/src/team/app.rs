@@ -14,27 +14,27 @@
 use std::marker::PhantomData;
 use std::time::{Duration, Instant};
 
-use plurix::activity::{Activity, Done, Work};
-use plurix::team::{Program, TeamError, TeamOptions, run_by_threads};
+use plurix::task::{Done, Task, TaskContext};
+use plurix::team::{Program, TeamError, TeamOptions, run_on_threads};
 use plurix::{ErrorKind, Plain, Result, Station, Transaction};
 use zerocopy::IntoBytes;
 
-use super::record::{self, Record, StationReport};
-use super::{OnTeam, Places, TeamArguments};
-use crate::app::{App, AppError, Checked, Possible, Progress, Report};
-use crate::run;
+use super::record::{self, StationReport, TeamRecord};
+use super::{Placement, TeamAppArgs, TeamArguments};
+use crate::app::{App, AppError, Progress, Report, Validate, Validated};
+use crate::run_record;
 
 /// The most stations of a team.
-const STATIONS_MAX: u16 = 64;
+const MAX_STATIONS: u16 = 64;
 /// A team waits so long for stations that are missing. Who starts stations replaces them much sooner,
 /// or gives up by itself.
-const PATIENCE: Duration = Duration::from_secs(600);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A station whose workers do not end after another one was lost ends itself, and is started again.
-const END_AFTER: Duration = Duration::from_secs(10);
+const EXIT_AFTER_FAILURE: Duration = Duration::from_secs(10);
 
 /// What a station keeps of its workers' stores, if it does.
-const LOG_BYTES: u64 = 512 << 20;
+const MESSAGE_LOG_BYTES: u64 = 512 << 20;
 
 /// What a program for teams must add to be an application. Every worker returns the same.
 pub(crate) trait TeamProgram: Program<Output: Plain> + Send + Sized + 'static {
@@ -60,17 +60,21 @@ pub(crate) trait TeamProgram: Program<Output: Plain> + Send + Sized + 'static {
         Ok(())
     }
 
-    /// Tells what was found, and whether that is right. `verifies` says whether it is worth a
+    /// Tells what was found, and whether that is right. `verify` says whether it is worth a
     /// computation that may take longer than the team's.
-    fn judge(&self, found: &Self::Output, verifies: bool) -> std::result::Result<Report, AppError>;
+    fn verify_and_report(
+        &self,
+        output: &Self::Output,
+        verify: bool,
+    ) -> std::result::Result<Report, AppError>;
 }
 
 /// A program that its options alone make: with this, its phases are an application.
-pub trait OptionProgram: Program<Output: Plain + PartialEq> + Send + Sized + 'static {
+pub trait SyntheticProgram: Program<Output: Plain + PartialEq> + Send + Sized + 'static {
     /// The application's name.
     const NAME: &'static str;
     /// Whether the team verifies what it has found, so that nobody need compute it again.
-    const VERIFIES_ITSELF: bool = false;
+    const SELF_VERIFYING: bool = false;
 
     /// How many phases it has.
     fn phases(&self) -> u64;
@@ -80,25 +84,25 @@ pub trait OptionProgram: Program<Output: Plain + PartialEq> + Send + Sized + 'st
     ///
     /// # Panics
     /// If `workers` is 0.
-    fn by_threads(&self, workers: u16) -> Self::Output {
-        let found = run_by_threads(workers, self).expect("it has no input that could be wrong");
-        found.into_iter().next().expect("there is a worker")
+    fn run_on_threads(&self, workers: u16) -> Self::Output {
+        let outputs = run_on_threads(workers, self).expect("it has no input that could be wrong");
+        outputs.into_iter().next().expect("there is a worker")
     }
 
     /// The whole run by one thread.
     fn serial(&self) -> Self::Output {
-        self.by_threads(1)
+        self.run_on_threads(1)
     }
 
     /// What is to be said of what was found, and whether that can be right.
-    fn report(&self, found: &Self::Output) -> Report;
+    fn report(&self, output: &Self::Output) -> Report;
 }
 
-impl<O: Possible + Plain> TeamProgram for Checked<O>
+impl<O: Validate + Plain> TeamProgram for Validated<O>
 where
-    Self: OptionProgram,
+    Self: SyntheticProgram,
 {
-    const NAME: &'static str = <Self as OptionProgram>::NAME;
+    const NAME: &'static str = <Self as SyntheticProgram>::NAME;
     type Settings = O;
 
     fn identity(&self) -> Vec<u8> {
@@ -114,14 +118,18 @@ where
     }
 
     fn phases(&self) -> u64 {
-        OptionProgram::phases(self)
+        SyntheticProgram::phases(self)
     }
 
-    fn judge(&self, found: &Self::Output, verifies: bool) -> std::result::Result<Report, AppError> {
-        let mut report = self.report(found);
-        if verifies && !Self::VERIFIES_ITSELF {
+    fn verify_and_report(
+        &self,
+        output: &Self::Output,
+        verify: bool,
+    ) -> std::result::Result<Report, AppError> {
+        let mut report = self.report(output);
+        if verify && !Self::SELF_VERIFYING {
             let begin = Instant::now();
-            let is_same = self.serial() == *found;
+            let is_same = self.serial() == *output;
             report = report.with("serial seconds", seconds(record::ns(begin.elapsed())));
             report.verified = Some(is_same && report.verified != Some(false));
         }
@@ -129,13 +137,16 @@ where
     }
 }
 
-impl<O: Possible + Plain + clap::Args> OnTeam<O> {
+impl<O: Validate + Plain + clap::Args> TeamAppArgs<O> {
     /// The application of these options.
-    pub(crate) fn app(self, places: Places) -> std::result::Result<TeamApp<Checked<O>>, AppError>
+    pub(crate) fn into_app(
+        self,
+        placement: Placement,
+    ) -> std::result::Result<TeamApp<Validated<O>>, AppError>
     where
-        Checked<O>: OptionProgram,
+        Validated<O>: SyntheticProgram,
     {
-        TeamApp::new(Checked::new(self.program)?, self.team, places)
+        TeamApp::new(Validated::new(self.program)?, self.team, placement)
     }
 }
 
@@ -143,7 +154,7 @@ impl<O: Possible + Plain + clap::Args> OnTeam<O> {
 pub(crate) struct TeamApp<P> {
     program: P,
     stations: u16,
-    places: Places,
+    placement: Placement,
     arguments: TeamArguments,
 }
 
@@ -152,84 +163,84 @@ impl<P: TeamProgram> TeamApp<P> {
     pub(crate) fn new(
         program: P,
         arguments: TeamArguments,
-        places: Places,
+        placement: Placement,
     ) -> std::result::Result<Self, AppError> {
-        let stations = u16::try_from(places.stations).unwrap_or(u16::MAX);
-        if stations == 0 || stations > STATIONS_MAX {
+        let stations = u16::try_from(placement.stations).unwrap_or(u16::MAX);
+        if stations == 0 || stations > MAX_STATIONS {
             return Err(AppError::Input(format!(
-                "{} runs on 1 to {STATIONS_MAX} stations at once, not on {}; change --stations",
+                "{} runs on 1 to {MAX_STATIONS} stations at once, not on {}; change --stations",
                 P::NAME,
-                places.stations
+                placement.stations
             )));
         }
         Ok(Self {
             program,
             stations,
-            places,
+            placement,
             arguments,
         })
     }
 
-    fn fingerprint(&self) -> run::Fingerprint {
+    fn fingerprint(&self) -> run_record::Fingerprint {
         let model = self.arguments.model as u16;
         let size = [self.stations, self.arguments.workers, model];
         let identity = self.program.identity();
-        run::fingerprint([P::NAME.as_bytes(), size.as_bytes(), &identity])
+        run_record::fingerprint([P::NAME.as_bytes(), size.as_bytes(), &identity])
     }
 }
 
 /// Enables a station to be one of a team.
 pub(crate) fn register<P: TeamProgram>(station: &mut Station) {
-    station.register::<Seat<P>>();
+    station.register::<StationTask<P>>();
 }
 
 /// The activity of one station; its argument is which of them it is.
-struct Seat<P>(PhantomData<fn() -> P>);
+struct StationTask<P>(PhantomData<fn() -> P>);
 
-impl<P: TeamProgram> Activity for Seat<P> {
+impl<P: TeamProgram> Task for StationTask<P> {
     const NAME: &'static str = P::NAME;
     type Argument = u64;
     type Output = ();
     // It lasts as long as the program, whoever is killed meanwhile.
-    const DEATHS_MAX: u16 = 1000;
+    const STATION_FAILURES_MAX: u16 = 1000;
 
-    fn run(mut work: Work<'_, Self>, number: u64) -> Result<Done<Self>> {
+    fn run(mut work: TaskContext<'_, Self>, number: u64) -> Result<Done<Self>> {
         let (program, team) = work.transaction(|tx| {
-            let record = *tx.get(tx.root::<Record>(P::NAME)?)?;
+            let record = *tx.get(tx.root::<TeamRecord>(P::NAME)?)?;
             let settings = tx.root::<P::Settings>(&settings_name::<P>())?;
             let program = P::load(tx, tx.get(settings)?)?;
             let mut team = TeamOptions::new(P::NAME)
                 .stations(record.stations as u16)
                 .workers(record.workers as u16);
             team.progress = Some(record.progress);
-            team.lines = record.lines();
-            team.spread = record.spreads != 0;
-            team.logging = (record.logs != 0).then_some(LOG_BYTES);
+            team.checkpoints = record.checkpoint_policy();
+            team.shrink_on_failure = record.shrink_on_failure != 0;
+            team.message_logging = (record.message_logging != 0).then_some(MESSAGE_LOG_BYTES);
             team.consistency = Some(record.model());
-            team.unit_bytes = record.unit_bytes();
-            team.patience = PATIENCE;
-            team.end_after = Some(END_AFTER);
+            team.block_size = record.block_bytes();
+            team.join_timeout = JOIN_TIMEOUT;
+            team.exit_after_failure = Some(EXIT_AFTER_FAILURE);
             // The coordinator checks the run's fingerprint and announces a resume.
             team.fingerprint = Some(0);
             team.announce_resume = false;
             team.retain = true;
             Ok((program, team))
         })?;
-        let ran = work.run_team_to(&team, &program, |tx, report| {
-            record::report(tx, P::NAME, number, report)
+        let result = work.run_team_to(&team, &program, |tx, report| {
+            record::store_report(tx, P::NAME, number, report)
         });
-        match ran {
+        match result {
             Ok(_) => {}
             // Its predecessor died behind the last barrier, and another station has the result.
-            Err(error) if is_over(&error) => {}
+            Err(error) if is_team_finished(&error) => {}
             Err(error) => return Err(error),
         }
-        work.complete(|tx| record::complete(tx, P::NAME, number))
+        work.complete(|tx| record::mark_done(tx, P::NAME, number))
     }
 }
 
-fn is_over(error: &plurix::Error) -> bool {
-    matches!(error.kind(), ErrorKind::Team(why) if matches!(**why, TeamError::Over))
+fn is_team_finished(error: &plurix::Error) -> bool {
+    matches!(error.kind(), ErrorKind::Team(cause) if matches!(**cause, TeamError::Finished))
 }
 
 fn settings_name<P: TeamProgram>() -> String {
@@ -243,28 +254,35 @@ impl<P: TeamProgram> App for TeamApp<P> {
 
     fn setup(&mut self, station: &mut Station) -> std::result::Result<(), AppError> {
         station.latest()?;
-        let is_begun = station.transaction(|tx| Ok(tx.find_root::<Record>(P::NAME)?.is_some()))?;
-        if !is_begun {
+        let is_started =
+            station.transaction(|tx| Ok(tx.find_root::<TeamRecord>(P::NAME)?.is_some()))?;
+        if !is_started {
             self.program.prepare()?;
         }
         let fingerprint = self.fingerprint();
-        let found = |record: &Record| record.fingerprint;
-        run::open_named(station, P::NAME, fingerprint, found, |tx| {
+        let fingerprint_of = |record: &TeamRecord| record.fingerprint;
+        run_record::open_named(station, P::NAME, fingerprint, fingerprint_of, |tx| {
             let settings = self.program.settings(tx)?;
             let settings = tx.alloc(settings)?;
             tx.set_root(&settings_name::<P>(), settings)?;
             for number in 0..self.stations {
-                tx.spawn::<Seat<P>>(number.into())?;
+                tx.spawn::<StationTask<P>>(number.into())?;
             }
-            Record::new(tx, fingerprint, self.stations, self.arguments, self.places)
+            TeamRecord::new(
+                tx,
+                fingerprint,
+                self.stations,
+                self.arguments,
+                self.placement,
+            )
         })?;
         Ok(())
     }
 
     fn progress(&mut self, station: &mut Station) -> std::result::Result<Progress, AppError> {
-        run::check_failures(station)?;
+        run_record::check_failures(station)?;
         let (phase, is_done) = station.transaction(|tx| {
-            let record = tx.get(tx.root::<Record>(P::NAME)?)?;
+            let record = tx.get(tx.root::<TeamRecord>(P::NAME)?)?;
             let reports = tx.get(record.reports)?;
             let is_done = reports.iter().all(|station| station.is_done != 0);
             Ok((*tx.get(record.progress)?, is_done))
@@ -281,24 +299,26 @@ impl<P: TeamProgram> App for TeamApp<P> {
     fn finish(&mut self, station: &mut Station) -> std::result::Result<Report, AppError> {
         station.latest()?;
         let (record, reports) = station.transaction(|tx| {
-            let record = *tx.get(tx.root::<Record>(P::NAME)?)?;
+            let record = *tx.get(tx.root::<TeamRecord>(P::NAME)?)?;
             Ok((record, tx.get(record.reports)?.to_vec()))
         })?;
-        let found = record.found::<P::Output>();
-        let found = found.ok_or(AppError::Unfinished { app: P::NAME })?;
-        let mut report = self.program.judge(&found, !self.arguments.no_verify)?;
-        if record.others != 0 {
+        let output = record.output::<P::Output>();
+        let output = output.ok_or(AppError::Unfinished { app: P::NAME })?;
+        let mut report = self
+            .program
+            .verify_and_report(&output, !self.arguments.no_verify)?;
+        if record.mismatches != 0 {
             report.verified = Some(false);
         }
-        Ok(with_stations(report, &record, &reports))
+        Ok(add_station_stats(report, &record, &reports))
     }
 }
 
 /// Adds what the stations did.
-fn with_stations(report: Report, record: &Record, reports: &[StationReport]) -> Report {
+fn add_station_stats(report: Report, record: &TeamRecord, reports: &[StationReport]) -> Report {
     let reported = || reports.iter().filter(|station| station.is_reported != 0);
     let sum = |count: fn(&StationReport) -> u64| reported().map(count).sum::<u64>();
-    let most = |count: fn(&StationReport) -> u64| reported().map(count).max().unwrap_or(0);
+    let max = |count: fn(&StationReport) -> u64| reported().map(count).max().unwrap_or(0);
     let workers = record.stations * record.workers;
     let (waited, busy) = (
         sum(|station| station.waited_ns),
@@ -308,25 +328,25 @@ fn with_stations(report: Report, record: &Record, reports: &[StationReport]) -> 
     let mean = busy as f64 / counted.max(1) as f64;
     report
         .with("workers", workers)
-        .with("phases", most(|station| station.phases))
-        .with("first phase", most(|station| station.first_phase))
-        .with("team restarts", most(|station| station.restarts))
-        .with("team seconds", seconds(most(|station| station.elapsed_ns)))
+        .with("phases", max(|station| station.phases))
+        .with("first phase", max(|station| station.first_phase))
+        .with("team restarts", max(|station| station.restarts))
+        .with("team seconds", seconds(max(|station| station.elapsed_ns)))
         .with("waited", ratio(waited as f64, (waited + busy) as f64))
         .with(
             "imbalance",
-            ratio(most(|station| station.busiest_ns) as f64, mean),
+            ratio(max(|station| station.busiest_ns) as f64, mean),
         )
         .with("faults", sum(|station| station.faults))
         .with("fetches", sum(|station| station.fetches))
-        .with("changes", sum(|station| station.changes))
-        .with("run again", sum(|station| station.again))
+        .with("changes", sum(|station| station.diffs))
+        .with("run again", sum(|station| station.retries))
         .with("messages", sum(|station| station.messages))
         .with("bytes", sum(|station| station.bytes))
-        .with("phases kept", sum(|station| station.kept_phases))
-        .with("recovery lines", most(|station| station.lines))
-        .with("pages in lines", sum(|station| station.line_pages))
-        .with("snooped", sum(|station| station.overheard_pages))
+        .with("phases kept", sum(|station| station.preserved_phases))
+        .with("recovery lines", max(|station| station.checkpoints))
+        .with("pages in lines", sum(|station| station.checkpoint_pages))
+        .with("snooped", sum(|station| station.snooped_pages))
 }
 
 /// To the microsecond.
@@ -352,22 +372,22 @@ pub(crate) mod tests {
     use super::*;
 
     /// Any number of threads finds what one alone finds.
-    pub(crate) fn check_threads<O: Possible + Debug>(options: O)
+    pub(crate) fn check_threads<O: Validate + Debug>(options: O)
     where
-        Checked<O>: OptionProgram<Output: Debug>,
+        Validated<O>: SyntheticProgram<Output: Debug>,
     {
-        let program = Checked::new(options).unwrap();
+        let program = Validated::new(options).unwrap();
         let expected = program.serial();
         for workers in [1, 2, 3, 5, 8] {
-            let found = program.by_threads(workers);
-            assert_eq!(found, expected, "{options:?} by {workers}");
+            let output = program.run_on_threads(workers);
+            assert_eq!(output, expected, "{options:?} by {workers}");
         }
     }
 
     /// These options are refused for the `value` of one of them, and the defaults are not.
-    pub(crate) fn check_refusal<O: Possible + Default>(options: O, option: &str, value: u64) {
-        let refused = options.check().unwrap_err();
-        assert_eq!((refused.option, refused.found), (option, value.to_string()));
-        assert!(O::default().check().is_ok());
+    pub(crate) fn check_rejected<O: Validate + Default>(options: O, option: &str, value: u64) {
+        let error = options.validate().unwrap_err();
+        assert_eq!((error.option, error.value), (option, value.to_string()));
+        assert!(O::default().validate().is_ok());
     }
 }

@@ -12,16 +12,16 @@ pub struct Checksum(u64);
 impl Checksum {
     /// Adds the word at a place of the result.
     #[inline]
-    pub fn add(&mut self, place: usize, word: u64) {
+    pub fn add(&mut self, index: usize, word: u64) {
         // A word of zero counts as well, hence the one.
-        let mixed = SplitMix64::new(word).skip(place as u64 + 1).draw();
+        let mixed = SplitMix64::new(word).skip(index as u64 + 1).next_u64();
         self.0 = self.0.wrapping_add(mixed);
     }
 
     /// Adds numbers bit for bit: zeros of both signs differ. The first is at the place `first`.
     pub fn add_numbers(&mut self, first: usize, numbers: &[f64]) {
-        for (place, number) in (first..).zip(numbers) {
-            self.add(place, number.to_bits());
+        for (index, number) in (first..).zip(numbers) {
+            self.add(index, number.to_bits());
         }
     }
 
@@ -34,12 +34,12 @@ impl Checksum {
     /// The checksum of `numbers` alone.
     #[must_use]
     pub fn of_numbers(numbers: &[f64]) -> u64 {
-        Self::of_part(0, numbers)
+        Self::of_range(0, numbers)
     }
 
     /// What `numbers`, from the place `first` on, add to the checksum of a result.
     #[must_use]
-    pub fn of_part(first: usize, numbers: &[f64]) -> u64 {
+    pub fn of_range(first: usize, numbers: &[f64]) -> u64 {
         let mut checksum = Self::default();
         checksum.add_numbers(first, numbers);
         checksum.finish()
@@ -60,7 +60,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_bit_makes_a_difference(
+        fn single_bit_flip_changes_checksum(
             numbers in prop::collection::vec(any::<f64>(), 1..50), at: prop::sample::Index, bit in 0u32..64,
         ) {
             let mut other = numbers.clone();
@@ -70,17 +70,17 @@ mod tests {
         }
 
         #[test]
-        fn parts_add_up(numbers in prop::collection::vec(any::<f64>(), 0..50), cut: prop::sample::Index) {
-            let cut = cut.index(numbers.len() + 1);
-            let (one, other) = numbers.split_at(cut);
-            let parts = [Checksum::of_part(0, one), Checksum::of_part(cut, other)];
+        fn partial_checksums_sum_to_total(numbers in prop::collection::vec(any::<f64>(), 0..50), split: prop::sample::Index) {
+            let split = split.index(numbers.len() + 1);
+            let (one, other) = numbers.split_at(split);
+            let parts = [Checksum::of_range(0, one), Checksum::of_range(split, other)];
             let whole = Checksum::of_numbers(&numbers);
             prop_assert_eq!(Checksum::sum(parts[1], parts[0]), whole);
         }
     }
 
     #[test]
-    fn order_and_length_make_a_difference() {
+    fn order_length_and_sign_change_checksum() {
         let of = Checksum::of_numbers;
         assert_ne!(of(&[1.0, 2.0]), of(&[2.0, 1.0]));
         assert_ne!(of(&[0.0]), of(&[0.0, 0.0]));

@@ -14,13 +14,13 @@ use std::ops::Range;
 
 use plurix::team::Worker;
 
-pub use app::OptionProgram;
+pub use app::SyntheticProgram;
 pub use checksum::Checksum;
-pub use options::{OnTeam, Places, TeamArguments};
+pub use options::{Placement, TeamAppArgs, TeamArguments};
 
 /// Rows `first` to `last` that are for this worker, of those that are inside a grid of `side` rows: the
 /// outermost ones are the edge.
 pub(crate) fn inner_rows(worker: &Worker<'_>, side: usize) -> Range<usize> {
-    let rows = worker.part(side);
+    let rows = worker.chunk(side);
     rows.start.clamp(1, side - 1)..rows.end.clamp(1, side - 1)
 }

@@ -1,6 +1,6 @@
 //! The options that all programs for teams have, and where such a program shall run.
 
-use plurix::team::{Consistency, LineOptions};
+use plurix::team::{CheckpointPolicy, Consistency};
 
 /// How a team is made up, and what becomes of its result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::Args)]
@@ -14,7 +14,7 @@ pub struct TeamArguments {
     #[arg(long, value_name = "MODEL", default_value_t)]
     pub model: Consistency,
     /// What one page fault fetches, in KiB: 4, 8, 16, 32 or 64. For weak and sequential memory [default: what the program has chosen]
-    #[arg(long, value_name = "KIB", value_parser = parse_unit)]
+    #[arg(long, value_name = "KIB", value_parser = parse_block_size)]
     pub unit: Option<u8>,
     /// Stations keep what their workers have stored since the newest recovery line: when one of them is lost, only its successor
     /// computes again, and the others wait where they are. For weak and sequential memory
@@ -25,11 +25,11 @@ pub struct TeamArguments {
     pub no_verify: bool,
 }
 
-fn parse_unit(text: &str) -> Result<u8, &'static str> {
-    let is_unit = |kib: &u8| kib.is_power_of_two() && (4..=64).contains(kib);
+fn parse_block_size(text: &str) -> Result<u8, &'static str> {
+    let is_valid = |kib: &u8| kib.is_power_of_two() && (4..=64).contains(kib);
     text.parse()
         .ok()
-        .filter(is_unit)
+        .filter(is_valid)
         .ok_or("a unit has 4, 8, 16, 32 or 64 KiB")
 }
 
@@ -47,7 +47,7 @@ impl Default for TeamArguments {
 
 /// The options of a program and of its team.
 #[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]
-pub struct OnTeam<O: clap::Args> {
+pub struct TeamAppArgs<O: clap::Args> {
     /// What the program computes.
     #[command(flatten)]
     pub program: O,
@@ -58,23 +58,23 @@ pub struct OnTeam<O: clap::Args> {
 
 /// Where an application shall run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Places {
+pub struct Placement {
     /// How many stations work. A team needs all of them at once; others take what comes.
     pub stations: u32,
     /// When teams take recovery lines, if they shall.
-    pub lines: Option<LineOptions>,
+    pub checkpoints: Option<CheckpointPolicy>,
     /// Stations that are lost are not replaced: the others of a team take their workers over.
-    pub spread: bool,
+    pub shrink_on_failure: bool,
 }
 
-impl Places {
+impl Placement {
     /// So many stations, which are replaced when they are lost, and no recovery lines.
     #[must_use]
     pub fn new(stations: u32) -> Self {
         Self {
             stations,
-            lines: None,
-            spread: false,
+            checkpoints: None,
+            shrink_on_failure: false,
         }
     }
 }

@@ -9,18 +9,18 @@
 
 use std::time::Duration;
 
-use plurix::team::{Consistency, LineOptions, Report};
+use plurix::team::{CheckpointPolicy, Consistency, Report};
 use plurix::{CheckpointStrategy, Plain, Ptr, Result, Transaction, plain};
 
-use super::{Places, TeamArguments};
-use crate::run::{Fingerprint, element};
+use super::{Placement, TeamArguments};
+use crate::run_record::{Fingerprint, element};
 
 /// Room for what a program has found.
-pub(super) const FOUND_BYTES: usize = 64;
+pub(super) const MAX_OUTPUT_BYTES: usize = 64;
 
 /// A run.
 #[plain]
-pub(super) struct Record {
+pub(super) struct TeamRecord {
     pub(super) fingerprint: Fingerprint,
     pub(super) stations: u64,
     /// At each station.
@@ -28,23 +28,23 @@ pub(super) struct Record {
     /// Which of [`Consistency::ALL`].
     model: u64,
     /// Of all regions; zero if the program says it.
-    unit_kib: u64,
+    block_kib: u64,
     pub(super) progress: Ptr<u64>,
     pub(super) reports: Ptr<[StationReport]>,
     /// From one recovery line to the next, in nanoseconds; zero for none.
-    line_every_ns: u64,
+    checkpoint_interval_ns: u64,
     /// 1 if workers wait for them.
-    line_blocks: u64,
+    blocking_checkpoints: u64,
     /// 1 if stations keep what their workers store.
-    pub(super) logs: u64,
+    pub(super) message_logging: u64,
     /// 1 if stations that are lost are not replaced.
-    pub(super) spreads: u64,
+    pub(super) shrink_on_failure: u64,
     /// 1 once something was found.
-    pub(super) has_found: u64,
+    pub(super) has_output: u64,
     /// What all workers returned, with zeros behind.
-    pub(super) found: [u8; FOUND_BYTES],
+    pub(super) output: [u8; MAX_OUTPUT_BYTES],
     /// Workers who returned something else.
-    pub(super) others: u64,
+    pub(super) mismatches: u64,
 }
 
 /// What a station did for the run, in lines of its own.
@@ -67,50 +67,50 @@ pub(super) struct StationReport {
     pub(super) busiest_ns: u64,
     pub(super) faults: u64,
     pub(super) fetches: u64,
-    pub(super) changes: u64,
+    pub(super) diffs: u64,
     pub(super) messages: u64,
     pub(super) bytes: u64,
-    pub(super) lines: u64,
+    pub(super) checkpoints: u64,
     /// Its pages in them,
-    pub(super) line_pages: u64,
+    pub(super) checkpoint_pages: u64,
     /// and those of these that the page server had heard pass.
-    pub(super) overheard_pages: u64,
+    pub(super) snooped_pages: u64,
     /// Workers that it had at last,
     pub(super) workers: u64,
     /// and the phase that they began with.
     pub(super) first_phase: u64,
     /// Phases and steps that ran again, since others were faster.
-    pub(super) again: u64,
+    pub(super) retries: u64,
     /// Phases that its workers did not have to run again after another station was lost.
-    pub(super) kept_phases: u64,
+    pub(super) preserved_phases: u64,
     reserved: [u64; 4],
 }
 
-impl Record {
+impl TeamRecord {
     /// Of a run that begins.
     pub(super) fn new(
         tx: &mut Transaction<'_>,
         fingerprint: Fingerprint,
         stations: u16,
         arguments: TeamArguments,
-        places: Places,
+        placement: Placement,
     ) -> Result<Self> {
-        let lines = places.lines;
+        let policy = placement.checkpoints;
         Ok(Self {
-            line_every_ns: lines.map_or(0, |lines| ns(lines.every).max(1)),
-            line_blocks: lines.is_some_and(LineOptions::is_blocking).into(),
-            logs: arguments.logging.into(),
-            spreads: places.spread.into(),
+            checkpoint_interval_ns: policy.map_or(0, |policy| ns(policy.interval).max(1)),
+            blocking_checkpoints: policy.is_some_and(CheckpointPolicy::is_blocking).into(),
+            message_logging: arguments.logging.into(),
+            shrink_on_failure: placement.shrink_on_failure.into(),
             fingerprint,
             stations: stations.into(),
             workers: arguments.workers.into(),
             model: arguments.model as u64,
-            unit_kib: arguments.unit.unwrap_or(0).into(),
+            block_kib: arguments.unit.unwrap_or(0).into(),
             progress: tx.alloc(0)?,
             reports: tx.alloc_slice(stations.into())?,
-            has_found: 0,
-            found: [0; FOUND_BYTES],
-            others: 0,
+            has_output: 0,
+            output: [0; MAX_OUTPUT_BYTES],
+            mismatches: 0,
         })
     }
 
@@ -121,15 +121,15 @@ impl Record {
     }
 
     /// Their unit, unless the program says it.
-    pub(super) fn unit_bytes(&self) -> Option<usize> {
-        (self.unit_kib > 0).then_some((self.unit_kib as usize) << 10)
+    pub(super) fn block_bytes(&self) -> Option<usize> {
+        (self.block_kib > 0).then_some((self.block_kib as usize) << 10)
     }
 
     /// When the team takes recovery lines.
-    pub(super) fn lines(&self) -> Option<LineOptions> {
-        let lines = LineOptions::every(Duration::from_nanos(self.line_every_ns));
-        (self.line_every_ns > 0).then(|| {
-            lines.strategy(match self.line_blocks {
+    pub(super) fn checkpoint_policy(&self) -> Option<CheckpointPolicy> {
+        let policy = CheckpointPolicy::every(Duration::from_nanos(self.checkpoint_interval_ns));
+        (self.checkpoint_interval_ns > 0).then(|| {
+            policy.strategy(match self.blocking_checkpoints {
                 0 => CheckpointStrategy::NonBlocking,
                 _ => CheckpointStrategy::Blocking,
             })
@@ -137,31 +137,31 @@ impl Record {
     }
 
     /// What was found, if something was.
-    pub(super) fn found<T: Plain>(&self) -> Option<T> {
-        let bytes = &self.found[..size_of::<T>()];
-        let found = T::read_from_bytes(bytes).ok();
-        found.filter(|_| self.has_found != 0)
+    pub(super) fn output<T: Plain>(&self) -> Option<T> {
+        let bytes = &self.output[..size_of::<T>()];
+        let output = T::read_from_bytes(bytes).ok();
+        output.filter(|_| self.has_output != 0)
     }
 
     /// Enters what a worker has returned.
-    fn enter<T: Plain>(&mut self, found: &T) {
+    fn add_output<T: Plain>(&mut self, output: &T) {
         const {
             assert!(
-                size_of::<T>() <= FOUND_BYTES,
+                size_of::<T>() <= MAX_OUTPUT_BYTES,
                 "what is found fits in the record"
             )
         };
-        let mut bytes = [0; FOUND_BYTES];
-        bytes[..size_of::<T>()].copy_from_slice(found.as_bytes());
-        if std::mem::replace(&mut self.has_found, 1) == 0 {
-            self.found = bytes;
+        let mut bytes = [0; MAX_OUTPUT_BYTES];
+        bytes[..size_of::<T>()].copy_from_slice(output.as_bytes());
+        if std::mem::replace(&mut self.has_output, 1) == 0 {
+            self.output = bytes;
         }
-        self.others += u64::from(self.found != bytes);
+        self.mismatches += u64::from(self.output != bytes);
     }
 }
 
 impl StationReport {
-    fn of<T>(report: &Report<T>) -> Self {
+    fn from_report<T>(report: &Report<T>) -> Self {
         let busy = |waited: &Duration| ns(report.elapsed.saturating_sub(*waited));
         let counts = report.counts;
         Self {
@@ -175,16 +175,16 @@ impl StationReport {
             busiest_ns: report.waited.iter().map(busy).max().unwrap_or(0),
             faults: counts.faults,
             fetches: counts.fetches,
-            changes: counts.changes,
+            diffs: counts.diffs,
             messages: counts.messages,
             bytes: counts.bytes,
-            lines: report.lines,
-            line_pages: report.line_pages,
-            overheard_pages: report.overheard_pages,
+            checkpoints: report.checkpoints,
+            checkpoint_pages: report.checkpoint_pages,
+            snooped_pages: report.snooped_pages,
             workers: report.outputs.len() as u64,
             first_phase: report.first_phase,
-            again: counts.restarts,
-            kept_phases: report.kept_phases,
+            retries: counts.restarts,
+            preserved_phases: report.preserved_phases,
             reserved: [0; 4],
         }
     }
@@ -196,22 +196,25 @@ pub(super) fn ns(time: Duration) -> u64 {
 }
 
 /// Enters what the station of activity `number` has come to.
-pub(super) fn report<T: Plain>(
+pub(super) fn store_report<T: Plain>(
     tx: &mut Transaction<'_>,
     name: &str,
     number: u64,
     report: &Report<T>,
 ) -> Result<()> {
-    let ptr = tx.root::<Record>(name)?;
+    let ptr = tx.root::<TeamRecord>(name)?;
     let record = tx.get_mut(ptr)?;
-    report.outputs.iter().for_each(|found| record.enter(found));
-    let place = element(record.reports, number as usize)?;
-    tx.set(place, StationReport::of(report))
+    report
+        .outputs
+        .iter()
+        .for_each(|output| record.add_output(output));
+    let slot = element(record.reports, number as usize)?;
+    tx.set(slot, StationReport::from_report(report))
 }
 
 /// Enters that activity `number` is done.
-pub(super) fn complete(tx: &mut Transaction<'_>, name: &str, number: u64) -> Result<()> {
-    let reports = tx.get(tx.root::<Record>(name)?)?.reports;
+pub(super) fn mark_done(tx: &mut Transaction<'_>, name: &str, number: u64) -> Result<()> {
+    let reports = tx.get(tx.root::<TeamRecord>(name)?)?.reports;
     tx.get_mut(element(reports, number as usize)?)?.is_done = 1;
     Ok(())
 }
@@ -223,18 +226,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_must_have_found_the_same() {
+    fn differing_worker_outputs_are_counted() {
         let mut cluster = Cluster::local(1).unwrap();
         let station = &mut cluster.stations()[0];
         let arguments = TeamArguments::default();
         let record =
-            station.transaction(|tx| Record::new(tx, [7; 32], 2, arguments, Places::new(2)));
+            station.transaction(|tx| TeamRecord::new(tx, [7; 32], 2, arguments, Placement::new(2)));
         let mut record = record.unwrap();
-        assert_eq!(record.found::<[u64; 2]>(), None);
-        record.enter(&[1_u64, 2]);
-        record.enter(&[1_u64, 2]);
-        assert_eq!((record.found(), record.others), (Some([1_u64, 2]), 0));
-        record.enter(&[1_u64, 3]);
-        assert_eq!((record.found(), record.others), (Some([1_u64, 2]), 1));
+        assert_eq!(record.output::<[u64; 2]>(), None);
+        record.add_output(&[1_u64, 2]);
+        record.add_output(&[1_u64, 2]);
+        assert_eq!((record.output(), record.mismatches), (Some([1_u64, 2]), 0));
+        record.add_output(&[1_u64, 3]);
+        assert_eq!((record.output(), record.mismatches), (Some([1_u64, 2]), 1));
     }
 }

@@ -3,7 +3,7 @@
 use plurix::plain;
 
 use super::CITIES_MAX;
-use super::map::Map;
+use super::city_map::CityMap;
 
 /// The beginning of a tour, from city 0, or a whole one.
 #[plain]
@@ -22,14 +22,14 @@ pub struct Tour {
 /// The shortest tour known, and of these the first in the order of their cities.
 #[plain]
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Best {
+pub struct BestTour {
     /// Its length; the largest number if there is none.
     pub length: u32,
     /// Its cities.
     pub cities: [u8; CITIES_MAX],
 }
 
-impl Best {
+impl BestTour {
     /// None is known.
     #[must_use]
     pub fn none() -> Self {
@@ -45,7 +45,7 @@ impl Best {
     }
 
     /// Whether nothing as good has such a bound.
-    pub(super) fn excludes(&self, bound: u32) -> bool {
+    pub(super) fn prunes(&self, bound: u32) -> bool {
         u64::from(bound) > 2 * u64::from(self.length)
     }
 }
@@ -64,7 +64,7 @@ impl Tour {
 
     /// That of which nothing is known but where it begins.
     #[must_use]
-    pub fn first(map: &Map) -> Self {
+    pub fn initial(map: &CityMap) -> Self {
         Self {
             bound: map.bound(),
             count: 1,
@@ -80,7 +80,7 @@ impl Tour {
     /// The tour one city further, and back to its begin if that is the last; `None` if it has been
     /// there, or if all that it can become is worse than `best` or is another tour backwards.
     #[inline]
-    fn with(&self, map: &Map, next: usize, best: &Best) -> Option<Self> {
+    fn extend_to(&self, map: &CityMap, next: usize, best: &BestTour) -> Option<Self> {
         if self.visited >> next & 1 != 0 {
             return None;
         }
@@ -89,7 +89,7 @@ impl Tour {
         if count as usize == map.cities() {
             bound = map.bound_at_end(bound, next);
         }
-        if best.excludes(bound) {
+        if best.prunes(bound) {
             return None;
         }
         let (mut cities, visited) = (self.cities, self.visited | 1 << next);
@@ -114,11 +114,11 @@ impl Tour {
     /// than `best`, of which the last may be whole.
     pub(super) fn successors<'a>(
         &'a self,
-        map: &'a Map,
-        best: &'a Best,
+        map: &'a CityMap,
+        best: &'a BestTour,
     ) -> impl Iterator<Item = Self> + 'a {
-        let others = map.others(self.last()).iter();
-        others.filter_map(move |&next| self.with(map, next.into(), best))
+        let others = map.neighbors(self.last()).iter();
+        others.filter_map(move |&next| self.extend_to(map, next.into(), best))
     }
 }
 
@@ -126,13 +126,13 @@ impl Tour {
 ///
 /// # Panics
 /// If `tour` is of another map.
-pub fn search(map: &Map, tour: &Tour, best: &mut Best) {
-    for &next in map.others(tour.last()) {
-        let Some(longer) = tour.with(map, next.into(), best) else {
+pub fn search(map: &CityMap, tour: &Tour, best: &mut BestTour) {
+    for &next in map.neighbors(tour.last()) {
+        let Some(longer) = tour.extend_to(map, next.into(), best) else {
             continue;
         };
         if longer.count as usize == map.cities() {
-            best.improve(&Best {
+            best.improve(&BestTour {
                 length: longer.bound / 2,
                 cities: longer.cities,
             });
@@ -149,17 +149,17 @@ mod tests {
     use super::*;
 
     /// The best of all tours, each of which is looked at.
-    fn best_of_all(map: &Map, tour: &mut Vec<u8>, best: &mut Best) {
+    fn brute_force(map: &CityMap, tour: &mut Vec<u8>, best: &mut BestTour) {
         if tour.len() == map.cities() {
             let mut cities = [0; CITIES_MAX];
             cities[..tour.len()].copy_from_slice(tour);
             let length = map.length(tour);
-            best.improve(&Best { length, cities });
+            best.improve(&BestTour { length, cities });
         }
         for next in 0..map.cities() as u8 {
             if !tour.contains(&next) {
                 tour.push(next);
-                best_of_all(map, tour, best);
+                brute_force(map, tour, best);
                 tour.pop();
             }
         }
@@ -167,14 +167,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_best_is_the_first_of_the_shortest(
+        fn search_finds_lexicographically_first_shortest_tour(
             cities in 3usize..8, distances in prop::collection::vec(1u32..4, CITIES_MAX * CITIES_MAX),
         ) {
             // There are many tours of one length if there are few distances.
-            let map = Map::new(cities, |a, b| distances[a.min(b) * CITIES_MAX + a.max(b)]);
-            let (mut expected, mut best) = (Best::none(), Best::none());
-            best_of_all(&map, &mut vec![0], &mut expected);
-            search(&map, &Tour::first(&map), &mut best);
+            let map = CityMap::new(cities, |a, b| distances[a.min(b) * CITIES_MAX + a.max(b)]);
+            let (mut expected, mut best) = (BestTour::none(), BestTour::none());
+            brute_force(&map, &mut vec![0], &mut expected);
+            search(&map, &Tour::initial(&map), &mut best);
             prop_assert_eq!(best, expected);
         }
     }

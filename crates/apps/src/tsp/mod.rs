@@ -15,19 +15,19 @@
 //! [`map`] holds the cities, [`queue`] what is behind the lock, as plain data of fixed size;
 //! [`kernel`] is the search. The team's [`Program`](plurix::team::Program) is the whole run.
 
+pub mod city_map;
 pub mod kernel;
-pub mod map;
 pub mod queue;
 mod team;
 
 use plurix::plain;
 
-use crate::app::{BadOption, Checked, Possible, Report};
-use crate::team::{Checksum, OptionProgram};
-use kernel::{Best, Tour};
-use map::Map;
+use crate::app::{InvalidOption, Report, Validate, Validated};
+use crate::team::{Checksum, SyntheticProgram};
+use city_map::CityMap;
+use kernel::{BestTour, Tour};
 
-pub use team::Shared;
+pub use team::Regions;
 
 /// The most cities that there can be: the fixed size of all that lists cities.
 pub const CITIES_MAX: usize = 20;
@@ -59,23 +59,23 @@ impl Default for TspOptions {
 }
 
 /// A run that was found possible.
-pub type Tsp = Checked<TspOptions>;
+pub type Tsp = Validated<TspOptions>;
 
-impl Possible for TspOptions {
-    fn check(&self) -> Result<(), BadOption> {
-        BadOption::check("--cities", self.cities, 3..=CITIES_MAX as u64)
+impl Validate for TspOptions {
+    fn validate(&self) -> Result<(), InvalidOption> {
+        InvalidOption::check_range("--cities", self.cities, 3..=CITIES_MAX as u64)
     }
 }
 
 impl Tsp {
     /// The cities that the seed chooses.
     #[must_use]
-    pub fn map(&self) -> Map {
-        Map::generate(self.options().cities as usize, self.options().seed)
+    pub fn map(&self) -> CityMap {
+        CityMap::generate(self.options().cities as usize, self.options().seed)
     }
 }
 
-impl OptionProgram for Tsp {
+impl SyntheticProgram for Tsp {
     const NAME: &'static str = "tsp";
 
     fn phases(&self) -> u64 {
@@ -83,26 +83,26 @@ impl OptionProgram for Tsp {
     }
 
     /// Without a queue.
-    fn serial(&self) -> Best {
-        let (map, mut best) = (self.map(), Best::none());
-        kernel::search(&map, &Tour::first(&map), &mut best);
+    fn serial(&self) -> BestTour {
+        let (map, mut best) = (self.map(), BestTour::none());
+        kernel::search(&map, &Tour::initial(&map), &mut best);
         best
     }
 
     /// The tour is right if it visits every city once and is as long as it says.
-    fn report(&self, best: &Best) -> Report {
+    fn report(&self, best: &BestTour) -> Report {
         let map = self.map();
         let tour = &best.cities[..map.cities()];
         let mut checksum = Checksum::default();
         checksum.add(0, best.length.into());
-        for (place, &city) in (1..).zip(tour) {
-            checksum.add(place, city.into());
+        for (index, &city) in (1..).zip(tour) {
+            checksum.add(index, city.into());
         }
         let names: Vec<String> = tour.iter().map(ToString::to_string).collect();
         let mut sorted = tour.to_vec();
         sorted.sort_unstable();
         let is_complete = sorted.into_iter().eq(0..map.cities() as u8);
-        let mut report = Report::of(checksum.finish())
+        let mut report = Report::with_checksum(checksum.finish())
             .with("length", best.length)
             .with("tour", names.join(" "));
         report.verified = Some(is_complete && map.length(tour) == best.length);
@@ -113,24 +113,24 @@ impl OptionProgram for Tsp {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::team::app::tests::{check_refusal, check_threads};
+    use crate::team::app::tests::{check_rejected, check_threads};
 
     /// The length of the shortest tour, by Held and Karp's dynamic programming: of all ways through
     /// a set of cities that end in one of them, only the shortest matters.
-    fn shortest(map: &Map) -> u32 {
+    fn shortest(map: &CityMap) -> u32 {
         let n = map.cities();
-        let mut ways = vec![vec![u32::MAX; n]; 1 << n];
-        ways[1][0] = 0;
+        let mut lengths = vec![vec![u32::MAX; n]; 1 << n];
+        lengths[1][0] = 0;
         for set in 1..1_usize << n {
             for last in (0..n).filter(|&city| set >> city & 1 == 1) {
-                let length = ways[set][last];
+                let length = lengths[set][last];
                 for next in (0..n).filter(|&city| set >> city & 1 == 0 && length < u32::MAX) {
-                    let way = &mut ways[set | 1 << next][next];
-                    *way = (*way).min(length + map.distance(last, next));
+                    let entry = &mut lengths[set | 1 << next][next];
+                    *entry = (*entry).min(length + map.distance(last, next));
                 }
             }
         }
-        let all = &ways[(1 << n) - 1];
+        let all = &lengths[(1 << n) - 1];
         (1..n)
             .map(|last| all[last] + map.distance(last, 0))
             .min()
@@ -138,14 +138,14 @@ mod tests {
     }
 
     #[test]
-    fn impossible_runs_are_refused() {
+    fn invalid_city_counts_are_rejected() {
         for cities in [0, 2, CITIES_MAX as u64 + 1, u64::MAX] {
-            check_refusal(TspOptions { cities, seed: 1 }, "--cities", cities);
+            check_rejected(TspOptions { cities, seed: 1 }, "--cities", cities);
         }
     }
 
     #[test]
-    fn no_tour_is_shorter() {
+    fn result_matches_held_karp() {
         for (cities, seed) in [(3, 1), (4, 2), (5, 3), (8, 4), (11, 5), (12, 6), (12, 7)] {
             let run = Tsp::new(TspOptions { cities, seed }).unwrap();
             let best = run.serial();
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn any_number_of_threads_finds_the_same() {
+    fn result_is_independent_of_thread_count() {
         for (cities, seed) in [(3, 1), (4, 1), (5, 9), (7, 2), (10, 3), (12, 4)] {
             check_threads(TspOptions { cities, seed });
         }

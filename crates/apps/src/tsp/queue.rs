@@ -11,27 +11,27 @@
 use plurix::plain;
 
 use super::CITIES_MAX;
-use super::kernel::{Best, Tour};
-use super::map::Map;
+use super::city_map::CityMap;
+use super::kernel::{BestTour, Tour};
 
 /// The cities of a beginning that is long enough to be searched as a whole. All beginnings of this
 /// length are some thousand searches, enough to keep many workers busy to the end.
-const SEARCHED_CITIES: u32 = 4;
+const SPLIT_DEPTH: u32 = 4;
 
 /// Room for as many tours as no queue has more of: the largest map has fewer beginnings of the length
 /// that is searched.
-pub const ROOM: usize = 19 * 18 * 17;
+pub const CAPACITY: usize = 19 * 18 * 17;
 
 /// Room for what a taker mostly adds, before it finds a beginning that is long enough. With less room it takes a
 /// shorter one.
-pub const GROWTH_MAX: usize = SEARCHED_CITIES as usize * CITIES_MAX;
+pub const MAX_GROWTH: usize = SPLIT_DEPTH as usize * CITIES_MAX;
 
 /// What must be known of the queue besides its tours.
 #[plain]
 #[derive(Debug, PartialEq, Eq)]
 pub struct State {
     /// The best tour that was reported.
-    pub best: Best,
+    pub best: BestTour,
     /// How many tours are in the queue.
     pub queued: u32,
     /// How many beginnings were taken.
@@ -52,7 +52,7 @@ impl State {
     #[must_use]
     pub fn empty() -> Self {
         Self {
-            best: Best::none(),
+            best: BestTour::none(),
             queued: 0,
             taken: 0,
         }
@@ -72,32 +72,32 @@ impl<'a> Queue<'a> {
 
     /// Adds a tour, if there is room.
     pub fn push(&mut self, tour: Tour) -> bool {
-        let mut place = self.state.queued as usize;
-        if place == self.tours.len() {
+        let mut index = self.state.queued as usize;
+        if index == self.tours.len() {
             return false;
         }
-        self.tours[place] = tour;
+        self.tours[index] = tour;
         self.state.queued += 1;
-        while place > 0 && rank(&self.tours[place]) < rank(&self.tours[(place - 1) / 2]) {
-            self.tours.swap(place, (place - 1) / 2);
-            place = (place - 1) / 2;
+        while index > 0 && priority(&self.tours[index]) < priority(&self.tours[(index - 1) / 2]) {
+            self.tours.swap(index, (index - 1) / 2);
+            index = (index - 1) / 2;
         }
         true
     }
 
     /// Reports what was found by the search before, and returns the next beginning to search with the
     /// best tour of all that was reported; `None` if nothing is left.
-    pub fn take(&mut self, map: &Map, found: &Best) -> Option<(Tour, Best)> {
-        self.state.best.improve(found);
+    pub fn take(&mut self, map: &CityMap, local_best: &BestTour) -> Option<(Tour, BestTour)> {
+        self.state.best.improve(local_best);
         let best = self.state.best;
         while let Some(tour) = self.pop() {
-            if best.excludes(tour.bound) {
+            if best.prunes(tour.bound) {
                 // All others have no smaller bound.
                 self.state.queued = 0;
                 return None;
             }
-            let room = self.tours.len() - self.state.queued as usize;
-            if tour.count >= self.searched_cities(map) || room < map.cities() {
+            let free = self.tours.len() - self.state.queued as usize;
+            if tour.count >= self.split_depth(map) || free < map.cities() {
                 self.state.taken += 1;
                 return Some((tour, best));
             }
@@ -109,8 +109,8 @@ impl<'a> Queue<'a> {
     }
 
     /// No beginning is split into whole tours, which are not for the search.
-    fn searched_cities(&self, map: &Map) -> u32 {
-        SEARCHED_CITIES.min(map.cities() as u32 - 1)
+    fn split_depth(&self, map: &CityMap) -> u32 {
+        SPLIT_DEPTH.min(map.cities() as u32 - 1)
     }
 
     /// The tour of the smallest bound.
@@ -120,23 +120,23 @@ impl<'a> Queue<'a> {
         self.tours.swap(0, last);
         let first = self.tours[last];
         let heap = &mut self.tours[..last];
-        let mut place = 0;
+        let mut index = 0;
         loop {
-            let children = (2 * place + 1)..heap.len().min(2 * place + 3);
-            let Some(least) = children.min_by_key(|&child| rank(&heap[child])) else {
+            let children = (2 * index + 1)..heap.len().min(2 * index + 3);
+            let Some(smallest) = children.min_by_key(|&child| priority(&heap[child])) else {
                 return Some(first);
             };
-            if rank(&heap[place]) <= rank(&heap[least]) {
+            if priority(&heap[index]) <= priority(&heap[smallest]) {
                 return Some(first);
             }
-            heap.swap(place, least);
-            place = least;
+            heap.swap(index, smallest);
+            index = smallest;
         }
     }
 }
 
 /// The order of the queue: of equal bounds, those first that are further.
-fn rank(tour: &Tour) -> (u32, u32) {
+fn priority(tour: &Tour) -> (u32, u32) {
     (tour.bound, u32::MAX - tour.count)
 }
 
@@ -158,28 +158,28 @@ mod tests {
 
     proptest! {
         #[test]
-        fn tours_come_by_their_bounds(bounds in prop::collection::vec(0u32..100, 0..50), room in 0usize..60) {
-            let (mut state, mut tours) = (State::empty(), vec![tour(0); room]);
+        fn tours_are_popped_in_bound_order(bounds in prop::collection::vec(0u32..100, 0..50), capacity in 0usize..60) {
+            let (mut state, mut tours) = (State::empty(), vec![tour(0); capacity]);
             let mut queue = Queue::new(&mut state, &mut tours);
             for (index, &bound) in bounds.iter().enumerate() {
-                prop_assert_eq!(queue.push(tour(bound)), index < room);
+                prop_assert_eq!(queue.push(tour(bound)), index < capacity);
             }
             let popped: Vec<_> = std::iter::from_fn(|| queue.pop()).map(|tour| tour.bound).collect();
-            let mut expected = bounds[..bounds.len().min(room)].to_vec();
+            let mut expected = bounds[..bounds.len().min(capacity)].to_vec();
             expected.sort_unstable();
             prop_assert_eq!(popped, expected);
         }
 
         #[test]
-        fn however_little_room_there_is_the_best_is_found(
-            cities in 3usize..9, seed: u64, room in 1usize..100,
+        fn best_tour_is_found_with_any_capacity(
+            cities in 3usize..9, seed: u64, capacity in 1usize..100,
         ) {
-            let map = Map::generate(cities, seed);
-            let (mut expected, mut best) = (Best::none(), Best::none());
-            kernel::search(&map, &Tour::first(&map), &mut expected);
-            let (mut state, mut tours) = (State::empty(), vec![tour(0); room]);
+            let map = CityMap::generate(cities, seed);
+            let (mut expected, mut best) = (BestTour::none(), BestTour::none());
+            kernel::search(&map, &Tour::initial(&map), &mut expected);
+            let (mut state, mut tours) = (State::empty(), vec![tour(0); capacity]);
             let mut queue = Queue::new(&mut state, &mut tours);
-            prop_assert!(queue.push(Tour::first(&map)));
+            prop_assert!(queue.push(Tour::initial(&map)));
             while let Some((tour, known)) = queue.take(&map, &best) {
                 best = known;
                 kernel::search(&map, &tour, &mut best);

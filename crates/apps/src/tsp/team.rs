@@ -1,78 +1,88 @@
 //! The run by a team of stations: workers take the beginnings of tours from the queue one after the other, and
 //! search them on their own.
 
-use plurix::team::{Program, Region, Setup, Turn, Worker};
+use plurix::team::{Phase, Program, Region, Setup, Worker};
 use plurix::{Result, plain};
 
 use super::Tsp;
-use super::kernel::{Best, Tour, search};
-use super::map::Map;
-use super::queue::{GROWTH_MAX, Queue, ROOM, State};
+use super::city_map::CityMap;
+use super::kernel::{BestTour, Tour, search};
+use super::queue::{CAPACITY, MAX_GROWTH, Queue, State};
 
 /// The lock of the queue.
-const QUEUE: u32 = 0;
+const QUEUE_LOCK: u32 = 0;
 
 /// What is behind the lock.
 #[plain]
-pub struct Shared {
+pub struct Regions {
     state: Region<State>,
     tours: Region<Tour>,
 }
 
 /// What a worker gets of the queue.
 #[plain]
-struct Taken {
+struct WorkItem {
     /// No longer a tour if the queue is empty.
     tour: Tour,
-    best: Best,
+    best: BestTour,
 }
 
 impl Program for Tsp {
-    type Data = Shared;
-    type Output = Best;
+    type Data = Regions;
+    type Output = BestTour;
 
-    fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Shared> {
-        Ok(Shared {
+    fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Regions> {
+        Ok(Regions {
             state: setup.region(1)?,
-            tours: setup.region(ROOM)?,
+            tours: setup.region(CAPACITY)?,
         })
     }
 
-    fn phase(&self, worker: &mut Worker<'_>, shared: &Shared, phase: u64) -> Result<Turn<Best>> {
+    fn phase(
+        &self,
+        worker: &mut Worker<'_>,
+        regions: &Regions,
+        phase: u64,
+    ) -> Result<Phase<BestTour>> {
         let map = self.map();
         if phase == 0 {
             if worker.index() == 0 {
-                let mut state = worker.write(shared.state, 0..1)?;
-                let mut tours = worker.write(shared.tours, 0..ROOM)?;
+                let mut state = worker.write(regions.state, 0..1)?;
+                let mut tours = worker.write(regions.tours, 0..CAPACITY)?;
                 state[0] = State::empty();
-                Queue::new(&mut state[0], &mut tours).push(Tour::first(&map));
+                Queue::new(&mut state[0], &mut tours).push(Tour::initial(&map));
             }
-            return Ok(Turn::Next);
+            return Ok(Phase::Continue);
         }
         if phase == 1 {
-            let mut best = Best::none();
+            let mut best = BestTour::none();
             loop {
-                let taken = take(worker, shared, &map, &best)?;
-                if taken.tour.count == 0 {
-                    return Ok(Turn::Next);
+                let item = take(worker, regions, &map, &best)?;
+                if item.tour.count == 0 {
+                    return Ok(Phase::Continue);
                 }
-                best = taken.best;
-                search(&map, &taken.tour, &mut best);
+                best = item.best;
+                search(&map, &item.tour, &mut best);
             }
         }
-        Ok(Turn::Done(worker.read(shared.state, 0..1)?[0].best))
+        Ok(Phase::Done(worker.read(regions.state, 0..1)?[0].best))
     }
 }
 
 /// Reports what was found, and takes the next beginning to search.
-fn take(worker: &mut Worker<'_>, shared: &Shared, map: &Map, found: &Best) -> Result<Taken> {
-    worker.atomically(QUEUE, |worker| {
-        let mut state = worker.write(shared.state, 0..1)?;
+fn take(
+    worker: &mut Worker<'_>,
+    regions: &Regions,
+    map: &CityMap,
+    local_best: &BestTour,
+) -> Result<WorkItem> {
+    worker.atomically(QUEUE_LOCK, |worker| {
+        let mut state = worker.write(regions.state, 0..1)?;
         // As many as there can be in the end, and not all that there is room for.
-        let most = (state[0].queued as usize + GROWTH_MAX).min(ROOM);
-        let mut tours = worker.write(shared.tours, 0..most)?;
-        let taken = Queue::new(&mut state[0], &mut tours).take(map, found);
-        let (tour, best) = taken.unwrap_or_else(|| (Tour::none(), state[0].best));
-        Ok(Taken { tour, best })
+        let len = (state[0].queued as usize + MAX_GROWTH).min(CAPACITY);
+        let mut tours = worker.write(regions.tours, 0..len)?;
+        let item = Queue::new(&mut state[0], &mut tours).take(map, local_best);
+        let (tour, best) = item.unwrap_or_else(|| (Tour::none(), state[0].best));
+        Ok(WorkItem { tour, best })
     })
 }

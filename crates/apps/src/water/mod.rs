@@ -20,8 +20,8 @@ mod team;
 
 use plurix::plain;
 
-use crate::app::{BadOption, Checked, Possible, Report};
-use crate::team::{Checksum, OptionProgram};
+use crate::app::{InvalidOption, Report, Validate, Validated};
+use crate::team::{Checksum, SyntheticProgram};
 
 pub use team::Arrays;
 
@@ -56,11 +56,11 @@ impl Default for WaterOptions {
 }
 
 /// A run that was found possible.
-pub type Water = Checked<WaterOptions>;
+pub type Water = Validated<WaterOptions>;
 
-impl Possible for WaterOptions {
-    fn check(&self) -> Result<(), BadOption> {
-        BadOption::check("--molecules", self.molecules, 1..=1 << 20)
+impl Validate for WaterOptions {
+    fn validate(&self) -> Result<(), InvalidOption> {
+        InvalidOption::check_range("--molecules", self.molecules, 1..=1 << 20)
     }
 }
 
@@ -75,12 +75,12 @@ pub struct Outcome {
 }
 
 /// Units of [`Outcome::energy`] in 1 kJ/mol.
-const UNIT: f64 = (1 << 20) as f64;
+const ENERGY_SCALE: f64 = (1 << 20) as f64;
 
 impl Outcome {
     /// That of these molecules and others.
     #[must_use]
-    pub fn and(self, other: Self) -> Self {
+    pub fn merge(self, other: Self) -> Self {
         Self {
             checksum: Checksum::sum(self.checksum, other.checksum),
             energy: self.energy + other.energy,
@@ -96,7 +96,7 @@ impl Water {
     }
 }
 
-impl OptionProgram for Water {
+impl SyntheticProgram for Water {
     const NAME: &'static str = "water";
 
     /// One to begin, two for each step, and one to look at what was found.
@@ -104,26 +104,29 @@ impl OptionProgram for Water {
         2 * self.options().steps + 2
     }
 
-    fn report(&self, found: &Outcome) -> Report {
+    fn report(&self, outcome: &Outcome) -> Report {
         // Of 9 ways to move, in kJ/mol: half of the gas constant for each degree.
-        let degree = 9.0 * self.molecules() as f64 * 0.008_314_46 / 2.0;
-        let energy = found.energy as f64 / UNIT;
-        Report::of(found.checksum).with("temperature", (energy / degree * 10.0).round() / 10.0)
+        let energy_per_kelvin = 9.0 * self.molecules() as f64 * 0.008_314_46 / 2.0;
+        let energy = outcome.energy as f64 / ENERGY_SCALE;
+        Report::with_checksum(outcome.checksum).with(
+            "temperature",
+            (energy / energy_per_kelvin * 10.0).round() / 10.0,
+        )
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::team::app::tests::{check_refusal, check_threads};
+    use crate::team::app::tests::{check_rejected, check_threads};
 
     #[test]
-    fn impossible_numbers_are_refused() {
-        let possible = WaterOptions::default();
-        check_refusal(
+    fn zero_molecules_are_rejected() {
+        let valid = WaterOptions::default();
+        check_rejected(
             WaterOptions {
                 molecules: 0,
-                ..possible
+                ..valid
             },
             "--molecules",
             0,
@@ -131,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn any_number_of_threads_finds_the_same() {
+    fn result_is_independent_of_thread_count() {
         for (molecules, steps) in [(1, 3), (2, 5), (7, 2), (65, 3)] {
             check_threads(WaterOptions {
                 molecules,

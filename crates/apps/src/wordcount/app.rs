@@ -16,16 +16,16 @@ use std::io::{self, BufReader, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
-use plurix::activity::{Activity, Done, Work};
 use plurix::collections::{HeapMap, HeapStr, Key};
+use plurix::task::{Done, Task, TaskContext};
 use plurix::{Ptr, Result, Station, Transaction, plain};
 use zerocopy::IntoBytes;
 
 use super::reader::ChunkReader;
 use super::{Counts, tally};
 use crate::app::{App, AppError, Progress, Report};
-use crate::output::{check_file, write_file};
-use crate::run::{self, Fingerprint, Run};
+use crate::atomic_file::{check_writable, write_file};
+use crate::run_record::{self, Fingerprint, RunRecord};
 
 const READ_BYTES: usize = 1 << 18;
 const PARTITIONS: usize = 16;
@@ -76,13 +76,13 @@ pub struct Wordcount {
     /// Length of all files.
     text_bytes: u64,
     /// How many chunks they make at most.
-    chunks_max: u64,
+    max_chunks: u64,
     fingerprint: Fingerprint,
 }
 
 /// What the heap holds of a run.
 #[plain]
-struct Count {
+struct CountRecord {
     fingerprint: Fingerprint,
     maps: [Map; PARTITIONS],
     chunks: Ptr<[Chunk]>,
@@ -92,7 +92,7 @@ struct Count {
     is_loaded: u64,
 }
 
-impl Run for Count {
+impl RunRecord for CountRecord {
     const NAME: &'static str = "wordcount";
 
     fn fingerprint(&self) -> Fingerprint {
@@ -124,21 +124,25 @@ pub fn register(station: &mut Station) {
 struct CountChunk;
 
 #[plain]
-struct ChunkJob {
-    count: Ptr<Count>,
+struct ChunkArgs {
+    record: Ptr<CountRecord>,
     chunk: Ptr<Chunk>,
     index: u64,
 }
 
-impl Activity for CountChunk {
+impl Task for CountChunk {
     const NAME: &'static str = "wordcount.chunk";
-    type Argument = ChunkJob;
+    type Argument = ChunkArgs;
     type Output = ();
 
-    fn run(mut work: Work<'_, Self>, job: ChunkJob) -> Result<Done<Self>> {
-        let (maps, place, text) = work.transaction(|tx| {
-            let place = tx.get(job.chunk)?.text;
-            Ok((tx.get(job.count)?.maps, place, tx.get(place)?.to_vec()))
+    fn run(mut work: TaskContext<'_, Self>, args: ChunkArgs) -> Result<Done<Self>> {
+        let (maps, text_ptr, text) = work.transaction(|tx| {
+            let text_ptr = tx.get(args.chunk)?.text;
+            Ok((
+                tx.get(args.record)?.maps,
+                text_ptr,
+                tx.get(text_ptr)?.to_vec(),
+            ))
         })?;
         let counts = tally(&text);
         let words: u64 = counts.values().sum();
@@ -148,20 +152,20 @@ impl Activity for CountChunk {
             partitions[partition(&key)].push((key, count));
         }
         for step in 0..PARTITIONS as u64 {
-            let partition = (job.index + step) as usize % PARTITIONS;
+            let partition = (args.index + step) as usize % PARTITIONS;
             work.transaction(|tx| {
-                if tx.get(job.chunk)?.merged == step {
+                if tx.get(args.chunk)?.merged == step {
                     for (key, count) in &partitions[partition] {
                         *maps[partition].get_or_insert_with(tx, key, || 0)? += count;
                     }
-                    tx.get_mut(job.chunk)?.merged += 1;
+                    tx.get_mut(args.chunk)?.merged += 1;
                 }
                 Ok(())
             })?;
         }
         work.complete(|tx| {
-            tx.free(place)?;
-            let chunk = tx.get_mut(job.chunk)?;
+            tx.free(text_ptr)?;
+            let chunk = tx.get_mut(args.chunk)?;
             (chunk.text, chunk.words, chunk.is_counted) = (Ptr::null(), words, 1);
             Ok(())
         })
@@ -186,7 +190,7 @@ fn partition(key: &str) -> usize {
 impl Wordcount {
     /// Looks at the files.
     pub fn new(options: Options) -> Result<Self, AppError> {
-        let (mut text_bytes, mut chunks_max) = (0, 0);
+        let (mut text_bytes, mut max_chunks) = (0, 0);
         let mut stamps = vec![options.chunk_bytes];
         for path in &options.files {
             let metadata = File::open(path).and_then(|file| file.metadata());
@@ -195,43 +199,48 @@ impl Wordcount {
                 return Err(AppError::file(path)(io::ErrorKind::IsADirectory.into()));
             }
             text_bytes += metadata.len();
-            chunks_max += metadata.len().div_ceil(options.chunk_bytes.max(1));
-            let changed = [metadata.mtime() as u64, metadata.mtime_nsec() as u64];
-            stamps.extend([metadata.len(), changed[0], changed[1]]);
+            max_chunks += metadata.len().div_ceil(options.chunk_bytes.max(1));
+            let mtime = [metadata.mtime() as u64, metadata.mtime_nsec() as u64];
+            stamps.extend([metadata.len(), mtime[0], mtime[1]]);
         }
         if let Some(path) = &options.out {
-            check_file(path)?;
+            check_writable(path)?;
         }
         // To read a large text twice for a checksum would take longer than to count it.
-        let fingerprint = run::fingerprint([stamps.as_bytes()]);
+        let fingerprint = run_record::fingerprint([stamps.as_bytes()]);
         Ok(Self {
             options,
             text_bytes,
-            chunks_max,
+            max_chunks,
             fingerprint,
         })
     }
 
     /// Puts the chunks that are not there yet into the heap, with their activities.
-    fn load(&self, station: &mut Station, count: Ptr<Count>, loaded: u64) -> Result<(), AppError> {
+    fn load(
+        &self,
+        station: &mut Station,
+        record: Ptr<CountRecord>,
+        loaded: u64,
+    ) -> Result<(), AppError> {
         let mut index = 0;
         for path in &self.options.files {
             let file = File::open(path).map_err(AppError::file(path))?;
             let source = BufReader::with_capacity(READ_BYTES, file);
             let mut reader = ChunkReader::new(source, self.options.chunk_bytes as usize);
             while let Some(text) = reader.next().map_err(AppError::file(path))? {
-                if index == self.chunks_max {
+                if index == self.max_chunks {
                     let path = path.display();
                     return Err(AppError::Input(format!("{path} grew while it was read")));
                 }
                 if index >= loaded {
-                    station.transaction(|tx| add_chunk(tx, count, index, &text))?;
+                    station.transaction(|tx| add_chunk(tx, record, index, &text))?;
                 }
                 index += 1;
             }
         }
         station.transaction(|tx| {
-            tx.get_mut(count)?.is_loaded = 1;
+            tx.get_mut(record)?.is_loaded = 1;
             Ok(())
         })?;
         Ok(())
@@ -251,12 +260,17 @@ impl Wordcount {
 }
 
 /// Puts chunk `index` into the heap and spawns its activity, unless that was done.
-fn add_chunk(tx: &mut Transaction<'_>, ptr: Ptr<Count>, index: u64, text: &[u8]) -> Result<()> {
-    let count = *tx.get(ptr)?;
-    if count.loaded > index {
+fn add_chunk(
+    tx: &mut Transaction<'_>,
+    ptr: Ptr<CountRecord>,
+    index: u64,
+    text: &[u8],
+) -> Result<()> {
+    let record = *tx.get(ptr)?;
+    if record.loaded > index {
         return Ok(());
     }
-    let chunk = run::element(count.chunks, index as usize)?;
+    let chunk = run_record::element(record.chunks, index as usize)?;
     let text = tx.alloc_slice_from(text)?;
     tx.set(
         chunk,
@@ -265,8 +279,8 @@ fn add_chunk(tx: &mut Transaction<'_>, ptr: Ptr<Count>, index: u64, text: &[u8])
             ..Chunk::default()
         },
     )?;
-    tx.spawn::<CountChunk>(ChunkJob {
-        count: ptr,
+    tx.spawn::<CountChunk>(ChunkArgs {
+        record: ptr,
         chunk,
         index,
     })?;
@@ -276,32 +290,32 @@ fn add_chunk(tx: &mut Transaction<'_>, ptr: Ptr<Count>, index: u64, text: &[u8])
 
 impl App for Wordcount {
     fn root(&self) -> &'static str {
-        Count::NAME
+        CountRecord::NAME
     }
 
     fn setup(&mut self, station: &mut Station) -> Result<(), AppError> {
-        let (ptr, count) = run::open(station, self.fingerprint, |tx| {
+        let (ptr, record) = run_record::open(station, self.fingerprint, |tx| {
             let mut maps = [Map::null(); PARTITIONS];
             for map in &mut maps {
                 *map = Map::create(tx)?;
             }
-            Ok(Count {
+            Ok(CountRecord {
                 fingerprint: self.fingerprint,
                 maps,
-                chunks: tx.alloc_slice(self.chunks_max as usize)?,
+                chunks: tx.alloc_slice(self.max_chunks as usize)?,
                 loaded: 0,
                 is_loaded: 0,
             })
         })?;
-        if count.is_loaded == 0 {
-            self.load(station, ptr, count.loaded)?;
+        if record.is_loaded == 0 {
+            self.load(station, ptr, record.loaded)?;
         }
         Ok(())
     }
 
     fn progress(&mut self, station: &mut Station) -> Result<Progress, AppError> {
-        run::check_failures(station)?;
-        let (_, chunks) = station.transaction(|tx| loaded(tx))?;
+        run_record::check_failures(station)?;
+        let (_, chunks) = station.transaction(|tx| loaded_chunks(tx))?;
         let done = chunks.iter().filter(|chunk| chunk.is_counted != 0).count() as u64;
         Ok(Progress {
             done,
@@ -312,20 +326,22 @@ impl App for Wordcount {
 
     fn finish(&mut self, station: &mut Station) -> Result<Report, AppError> {
         station.latest()?;
-        let (maps, chunks) = station.transaction(|tx| loaded(tx))?;
+        let (maps, chunks) = station.transaction(|tx| loaded_chunks(tx))?;
         if chunks.iter().any(|chunk| chunk.is_counted == 0) {
-            return Err(AppError::Unfinished { app: Count::NAME });
+            return Err(AppError::Unfinished {
+                app: CountRecord::NAME,
+            });
         }
         let mut words = Vec::new();
         for map in maps {
-            let some = station.transaction(|tx| {
-                let entries = map.iter(tx)?.map(|entry| {
+            let entries = station.transaction(|tx| {
+                let decoded = map.iter(tx)?.map(|entry| {
                     let (key, count) = entry?;
                     Ok((word(key.as_str(tx)?), *count))
                 });
-                entries.collect::<Result<Vec<_>>>()
+                decoded.collect::<Result<Vec<_>>>()
             });
-            words.extend(some?);
+            words.extend(entries?);
         }
         let counts: Counts<'_> = words
             .iter()
@@ -343,10 +359,10 @@ impl App for Wordcount {
 }
 
 /// The maps, and the chunks that are in the heap.
-fn loaded(tx: &Transaction<'_>) -> Result<([Map; PARTITIONS], Vec<Chunk>)> {
-    let count = run::find::<Count>(tx)?;
-    let chunks = tx.get(count.chunks)?.iter().take(count.loaded as usize);
-    Ok((count.maps, chunks.copied().collect()))
+fn loaded_chunks(tx: &Transaction<'_>) -> Result<([Map; PARTITIONS], Vec<Chunk>)> {
+    let record = run_record::find::<CountRecord>(tx)?;
+    let chunks = tx.get(record.chunks)?.iter().take(record.loaded as usize);
+    Ok((record.maps, chunks.copied().collect()))
 }
 
 #[cfg(test)]
@@ -354,7 +370,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_bytes_are_a_key_and_come_back() {
+    fn key_round_trips_all_bytes() {
         let bytes: Vec<u8> = (0..=u8::MAX).collect();
         assert_eq!(word(&key(&bytes)), bytes);
     }

@@ -78,14 +78,14 @@ mod tests {
         std::fs::write(&path, text).unwrap();
         let script = r"set -o pipefail
             tr -s '[:space:]' '\n' | sed '/^$/d' | sort | uniq -c";
-        let answer = Command::new("bash")
+        let output = Command::new("bash")
             .args(["-c", script])
             .env("LC_ALL", "C")
             .stdin(File::open(path).unwrap())
             .stderr(Stdio::null())
             .output()
             .ok()?;
-        answer.status.success().then_some(answer.stdout)
+        output.status.success().then_some(output.stdout)
     }
 
     /// Bytes rich in white space and in repeated words, with some of every kind.
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn words_are_what_white_space_separates() {
+    fn words_are_split_at_whitespace() {
         for (text, expected) in [
             (&b""[..], ""),
             (b" \n\t", ""),
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn wide_counts_push_the_word_to_the_right() {
+    fn wide_counts_exceed_column_width() {
         let mut out = Vec::new();
         write(&mut out, &Counts::from([(&b"w"[..], 123_456_789)])).unwrap();
         assert_eq!(out, b"123456789 w\n");
@@ -122,7 +122,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(24))]
 
         #[test]
-        fn the_output_is_that_of_the_shell(text in text()) {
+        fn output_matches_shell_pipeline(text in text()) {
             if let Some(expected) = pipeline(&text) {
                 prop_assert_eq!(output(&text), expected);
             }

@@ -6,7 +6,7 @@ use super::is_space;
 
 /// The longest part of a word beyond the target length of a chunk. With it, a chunk still fits into
 /// one commit.
-pub(super) const OVERHANG_BYTES_MAX: usize = 4 << 20;
+pub(super) const MAX_OVERHANG_BYTES: usize = 4 << 20;
 
 /// Cuts what `source` gives into chunks that cover it without gap or overlap and never split a word, so that
 /// their counts add up to those of the text. A long word makes a long chunk.
@@ -42,19 +42,19 @@ impl<R: BufRead> ChunkReader<R> {
     /// Appends what comes before the next white space.
     fn finish_word(&mut self, chunk: &mut Vec<u8>) -> io::Result<()> {
         loop {
-            let ahead = match self.source.fill_buf() {
+            let buffered = match self.source.fill_buf() {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                ahead => ahead?,
+                buffered => buffered?,
             };
-            let space = ahead.iter().position(|&byte| is_space(byte));
-            let length = space.unwrap_or(ahead.len());
-            if chunk.len() + length > self.target + OVERHANG_BYTES_MAX {
-                let why =
-                    format!("a word has more than {OVERHANG_BYTES_MAX} bytes; is this a text?");
-                return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+            let space = buffered.iter().position(|&byte| is_space(byte));
+            let length = space.unwrap_or(buffered.len());
+            if chunk.len() + length > self.target + MAX_OVERHANG_BYTES {
+                let message =
+                    format!("a word has more than {MAX_OVERHANG_BYTES} bytes; is this a text?");
+                return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
-            chunk.extend_from_slice(&ahead[..length]);
-            let is_end = ahead.is_empty();
+            chunk.extend_from_slice(&buffered[..length]);
+            let is_end = buffered.is_empty();
             self.source.consume(length);
             if space.is_some() || is_end {
                 return Ok(());
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_ends_before_white_space() {
+    fn chunk_ends_before_whitespace() {
         for (text, target, expected) in [
             ("ab cd ef", 3, &["ab cd", " ef"][..]),
             ("abcdef", 1, &["abcdef"]),
@@ -115,8 +115,8 @@ mod tests {
     }
 
     #[test]
-    fn a_word_without_end_is_refused() {
-        let word = vec![b'a'; OVERHANG_BYTES_MAX + 8];
+    fn oversized_word_is_rejected() {
+        let word = vec![b'a'; MAX_OVERHANG_BYTES + 8];
         assert!(read(&word, 1, 1 << 16).is_err());
         assert_eq!(read(&word[8..], 1, 1 << 16).unwrap().len(), 1);
     }

@@ -11,24 +11,24 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use super::{Objects, timed_out};
+use super::{ObjectStore, timed_out};
 
 /// What the name of a file ends with that is not complete.
-const UNFINISHED: &str = ".new";
+const TEMP_SUFFIX: &str = ".new";
 /// Bytes that are read, or written and synced, within one timeout.
 const CHUNK_BYTES: u64 = 8 << 20;
 /// Maximum number of abandoned threads that are still blocked.
-const BLOCKED_MAX: usize = 8;
+const MAX_BLOCKED_THREADS: usize = 8;
 
 /// The files below a directory, which is made when it is written to.
-pub(super) struct Files {
+pub(super) struct DirectoryStore {
     root: PathBuf,
     timeout: Duration,
     /// Each running thread holds a clone.
     threads: Arc<()>,
 }
 
-impl Files {
+impl DirectoryStore {
     pub(super) fn new(path: &Path, timeout: Duration) -> Self {
         Self {
             root: path.to_owned(),
@@ -41,7 +41,7 @@ impl Files {
         &self,
         operation: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        if Arc::strong_count(&self.threads) > BLOCKED_MAX {
+        if Arc::strong_count(&self.threads) > MAX_BLOCKED_THREADS {
             return Err(timed_out(self.timeout));
         }
         let (sender, result) = mpsc::channel();
@@ -63,23 +63,23 @@ fn read_chunk(from: impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
     Ok(chunk)
 }
 
-impl Objects for Files {
+impl ObjectStore for DirectoryStore {
     fn put(&self, name: &str, bytes: &mut dyn Read, length: u64) -> io::Result<()> {
         let path = self.root.join(name);
         let folder = path.parent().expect("it has a folder").to_owned();
-        let unfinished = self.root.join(format!("{name}{UNFINISHED}"));
-        let (parent, created) = (folder.clone(), unfinished.clone());
+        let temp_path = self.root.join(format!("{name}{TEMP_SUFFIX}"));
+        let (parent, created) = (folder.clone(), temp_path.clone());
         let mut file = self.with_timeout(move || {
             fs::create_dir_all(parent)?;
             File::create(created)
         })?;
-        let mut left = length;
-        while left > 0 {
-            let chunk = read_chunk(&mut *bytes, left.min(CHUNK_BYTES))?;
+        let mut remaining = length;
+        while remaining > 0 {
+            let chunk = read_chunk(&mut *bytes, remaining.min(CHUNK_BYTES))?;
             if chunk.is_empty() {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
-            left -= chunk.len() as u64;
+            remaining -= chunk.len() as u64;
             file = self.with_timeout(move || {
                 file.write_all(&chunk)?;
                 file.sync_all().map(|()| file)
@@ -87,7 +87,7 @@ impl Objects for Files {
         }
         self.with_timeout(move || {
             drop(file);
-            fs::rename(unfinished, path)?;
+            fs::rename(temp_path, path)?;
             File::open(folder)?.sync_all()
         })
     }
@@ -121,7 +121,7 @@ impl Objects for Files {
                     metadata => metadata?.len(),
                 };
                 let name = entry.file_name();
-                let name = name.to_str().filter(|name| !name.ends_with(UNFINISHED));
+                let name = name.to_str().filter(|name| !name.ends_with(TEMP_SUFFIX));
                 objects.extend(name.map(|name| (format!("{folder}/{name}"), bytes)));
             }
             Ok(objects)

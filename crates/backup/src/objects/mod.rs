@@ -12,7 +12,7 @@ use std::time::Duration;
 use crate::{BackupError, Location};
 
 /// A place for objects. Names have a folder each: `images/7`.
-pub(crate) trait Objects: Send + Sync {
+pub(crate) trait ObjectStore: Send + Sync {
     /// Writes an object of `length` bytes, which is there as a whole or not at all.
     fn put(&self, name: &str, bytes: &mut dyn Read, length: u64) -> io::Result<()>;
 
@@ -30,15 +30,15 @@ pub(crate) trait Objects: Send + Sync {
 #[derive(Clone)]
 pub(crate) struct Target {
     pub(crate) location: Location,
-    pub(crate) objects: Arc<dyn Objects>,
+    pub(crate) objects: Arc<dyn ObjectStore>,
 }
 
 impl Target {
     /// Every operation fails if it makes no progress for `timeout`.
     pub(crate) fn open(location: &Location, timeout: Duration) -> Result<Self, BackupError> {
         let location = location.clone();
-        let objects: Arc<dyn Objects> = match &location {
-            Location::Directory(path) => Arc::new(directory::Files::new(path, timeout)),
+        let objects: Arc<dyn ObjectStore> = match &location {
+            Location::Directory(path) => Arc::new(directory::DirectoryStore::new(path, timeout)),
             Location::S3 { bucket, prefix } => {
                 match s3::Bucket::from_environment(bucket, prefix, timeout) {
                     Ok(bucket) => Arc::new(bucket),
@@ -57,22 +57,22 @@ impl Target {
     ) -> Result<(), BackupError> {
         self.objects
             .put(name, from, bytes)
-            .map_err(|error| self.failed(error))
+            .map_err(|error| self.wrap_error(error))
     }
 
     pub(crate) fn list(&self, folder: &str) -> Result<BTreeMap<String, u64>, BackupError> {
         self.objects
             .list(folder)
-            .map_err(|error| self.failed(error))
+            .map_err(|error| self.wrap_error(error))
     }
 
     pub(crate) fn remove(&self, name: &str) -> Result<(), BackupError> {
         self.objects
             .remove(name)
-            .map_err(|error| self.failed(error))
+            .map_err(|error| self.wrap_error(error))
     }
 
-    pub(crate) fn failed(&self, source: io::Error) -> BackupError {
+    pub(crate) fn wrap_error(&self, source: io::Error) -> BackupError {
         let location = self.location.clone();
         BackupError::Location { location, source }
     }

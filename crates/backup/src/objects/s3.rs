@@ -14,22 +14,22 @@ use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::{Agent, Body};
 use url::Url;
 
-use super::{Objects, timed_out};
+use super::{ObjectStore, timed_out};
 
 /// Longer objects are sent in parts, of which each is in memory.
 const PART_BYTES: u64 = 16 << 20;
 /// An object has no more parts than this.
-const PARTS_MAX: u64 = 10_000;
+const MAX_PARTS: u64 = 10_000;
 /// How long a request is valid that was signed.
-const VALID: Duration = Duration::from_secs(3600);
+const SIGNATURE_TTL: Duration = Duration::from_secs(3600);
 /// A request is tried so often,
-const ATTEMPTS: u32 = 4;
+const MAX_ATTEMPTS: u32 = 4;
 /// with pauses that begin with this and double.
-const PAUSE: Duration = Duration::from_millis(250);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 /// A part or a listing must be transferred within this many timeouts, however steadily it trickles.
 const TIMEOUTS_PER_BODY: u32 = 30;
 /// Of an answer that is a text no more is read.
-const TEXT_BYTES_MAX: u64 = 16 << 20;
+const MAX_TEXT_BYTES: u64 = 16 << 20;
 
 /// A part of a bucket.
 pub(super) struct Bucket {
@@ -68,17 +68,17 @@ impl Bucket {
             None => UrlStyle::VirtualHost,
         };
         let endpoint = endpoint.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
-        let url = Url::parse(&endpoint).map_err(|error| invalid(&endpoint, error))?;
+        let url = Url::parse(&endpoint).map_err(|error| invalid_endpoint(&endpoint, error))?;
         let is_encrypted = url.scheme() == "https";
         let bucket = rusty_s3::Bucket::new(url, style, name.to_owned(), region);
         Ok(Self {
-            bucket: bucket.map_err(|error| invalid(&endpoint, error))?,
+            bucket: bucket.map_err(|error| invalid_endpoint(&endpoint, error))?,
             credentials: Credentials::from_env(),
             prefix: match prefix {
                 "" => String::new(),
                 _ => format!("{prefix}/"),
             },
-            agent: agent(is_encrypted, timeout)?,
+            agent: http_agent(is_encrypted, timeout)?,
             timeout,
         })
     }
@@ -88,22 +88,22 @@ impl Bucket {
     }
 
     /// Asks until there is an answer that is none of trouble that passes.
-    fn ask(&self, request: Request<'_>, url: &Url) -> io::Result<Response<Body>> {
-        let mut pause = PAUSE;
-        for _ in 1..ATTEMPTS {
-            match self.try_once(request, url) {
-                Ok(response) if !is_passing(response.status()) => return accepted(response),
+    fn send_with_retry(&self, request: Request<'_>, url: &Url) -> io::Result<Response<Body>> {
+        let mut backoff = INITIAL_BACKOFF;
+        for _ in 1..MAX_ATTEMPTS {
+            match self.send_once(request, url) {
+                Ok(response) if !is_transient(response.status()) => return check_status(response),
                 // Retrying would multiply the timeout, which bounds the delay of a shutdown.
                 Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
                 // The last attempt says what is wrong.
-                _ => thread::sleep(pause),
+                _ => thread::sleep(backoff),
             }
-            pause *= 2;
+            backoff *= 2;
         }
-        accepted(self.try_once(request, url)?)
+        check_status(self.send_once(request, url)?)
     }
 
-    fn try_once(&self, request: Request<'_>, url: &Url) -> io::Result<Response<Body>> {
+    fn send_once(&self, request: Request<'_>, url: &Url) -> io::Result<Response<Body>> {
         let url = url.as_str();
         let response = match request {
             Request::Get => self.agent.get(url).call(),
@@ -125,58 +125,62 @@ impl Bucket {
     }
 
     /// Sends a long object part by part.
-    fn put_parts(&self, key: &str, bytes: &mut dyn Read, length: u64) -> io::Result<()> {
+    fn put_multipart(&self, key: &str, bytes: &mut dyn Read, length: u64) -> io::Result<()> {
         let credentials = self.credentials.as_ref();
-        let begin = self.bucket.create_multipart_upload(credentials, key);
-        let begun = text(self.ask(Request::Post(&[]), &begin.sign(VALID))?)?;
-        let begun = CreateMultipartUpload::parse_response(&begun).map_err(io::Error::other)?;
-        let id = begun.upload_id();
-        let part_bytes = PART_BYTES.max(length.div_ceil(PARTS_MAX));
+        let create = self.bucket.create_multipart_upload(credentials, key);
+        let created =
+            read_text(self.send_with_retry(Request::Post(&[]), &create.sign(SIGNATURE_TTL))?)?;
+        let created = CreateMultipartUpload::parse_response(&created).map_err(io::Error::other)?;
+        let id = created.upload_id();
+        let part_bytes = PART_BYTES.max(length.div_ceil(MAX_PARTS));
         let mut send = || -> io::Result<()> {
-            let (mut left, mut tags) = (length, Vec::new());
-            while left > 0 {
-                let part = read(bytes, left.min(part_bytes))?;
-                left -= part.len() as u64;
-                let number = tags.len() as u16 + 1;
+            let (mut remaining, mut etags) = (length, Vec::new());
+            while remaining > 0 {
+                let part = read_part(bytes, remaining.min(part_bytes))?;
+                remaining -= part.len() as u64;
+                let number = etags.len() as u16 + 1;
                 let upload = self.bucket.upload_part(credentials, key, number, id);
-                let sent = self.ask(Request::Put(&part), &upload.sign(VALID))?;
+                let sent =
+                    self.send_with_retry(Request::Put(&part), &upload.sign(SIGNATURE_TTL))?;
                 let tag = sent.headers().get("etag").and_then(|tag| tag.to_str().ok());
-                tags.push(tag.unwrap_or_default().to_owned());
+                etags.push(tag.unwrap_or_default().to_owned());
             }
-            let tags = tags.iter().map(String::as_str);
-            let end = self
+            let etags = etags.iter().map(String::as_str);
+            let complete = self
                 .bucket
-                .complete_multipart_upload(credentials, key, id, tags);
-            let url = end.sign(VALID);
+                .complete_multipart_upload(credentials, key, id, etags);
+            let url = complete.sign(SIGNATURE_TTL);
             // An answer that begins well may still be an error.
-            match text(self.ask(Request::Post(end.body().as_bytes()), &url)?)? {
-                said if said.contains("<Error>") => Err(io::Error::other(message(&said))),
+            match read_text(self.send_with_retry(Request::Post(complete.body().as_bytes()), &url)?)?
+            {
+                body if body.contains("<Error>") => Err(io::Error::other(error_message(&body))),
                 _ => Ok(()),
             }
         };
         send().inspect_err(|_| {
             let abort = self.bucket.abort_multipart_upload(credentials, key, id);
             // Whoever looks after the bucket removes what is left of it.
-            let _ = self.try_once(Request::Delete, &abort.sign(VALID));
+            let _ = self.send_once(Request::Delete, &abort.sign(SIGNATURE_TTL));
         })
     }
 }
 
-impl Objects for Bucket {
+impl ObjectStore for Bucket {
     fn put(&self, name: &str, bytes: &mut dyn Read, length: u64) -> io::Result<()> {
         let key = self.key(name);
         if length > PART_BYTES {
-            return self.put_parts(&key, bytes, length);
+            return self.put_multipart(&key, bytes, length);
         }
         let put = self.bucket.put_object(self.credentials.as_ref(), &key);
-        let all = read(bytes, length)?;
-        self.ask(Request::Put(&all), &put.sign(VALID)).map(drop)
+        let all = read_part(bytes, length)?;
+        self.send_with_retry(Request::Put(&all), &put.sign(SIGNATURE_TTL))
+            .map(drop)
     }
 
     fn get(&self, name: &str, into: &mut dyn Write) -> io::Result<()> {
         let key = self.key(name);
         let get = self.bucket.get_object(self.credentials.as_ref(), &key);
-        let response = self.ask(Request::Download, &get.sign(VALID))?;
+        let response = self.send_with_retry(Request::Download, &get.sign(SIGNATURE_TTL))?;
         io::copy(&mut response.into_body().into_reader(), into).map(drop)
     }
 
@@ -188,7 +192,7 @@ impl Objects for Bucket {
             if let Some(next) = next.take() {
                 list.with_continuation_token(next);
             }
-            let page = text(self.ask(Request::Get, &list.sign(VALID))?)?;
+            let page = read_text(self.send_with_retry(Request::Get, &list.sign(SIGNATURE_TTL))?)?;
             let page = ListObjectsV2::parse_response(&page).map_err(io::Error::other)?;
             for object in page.contents {
                 if let Some(name) = object.key.strip_prefix(&self.prefix) {
@@ -207,12 +211,13 @@ impl Objects for Bucket {
     fn remove(&self, name: &str) -> io::Result<()> {
         let key = self.key(name);
         let remove = self.bucket.delete_object(self.credentials.as_ref(), &key);
-        self.ask(Request::Delete, &remove.sign(VALID)).map(drop)
+        self.send_with_retry(Request::Delete, &remove.sign(SIGNATURE_TTL))
+            .map(drop)
     }
 }
 
 /// Speaks HTTP, and TLS with the certificates that this system trusts.
-fn agent(is_encrypted: bool, timeout: Duration) -> io::Result<Agent> {
+fn http_agent(is_encrypted: bool, timeout: Duration) -> io::Result<Agent> {
     let mut config = Agent::config_builder()
         .http_status_as_error(false)
         .timeout_resolve(Some(timeout))
@@ -239,27 +244,27 @@ fn agent(is_encrypted: bool, timeout: Duration) -> io::Result<Agent> {
     Ok(config.build().new_agent())
 }
 
-fn invalid(endpoint: &str, error: impl std::fmt::Display) -> io::Error {
+fn invalid_endpoint(endpoint: &str, error: impl std::fmt::Display) -> io::Error {
     io::Error::other(format!("the endpoint {endpoint} cannot be used: {error}"))
 }
 
 /// Whether it may be otherwise soon.
-fn is_passing(status: StatusCode) -> bool {
+fn is_transient(status: StatusCode) -> bool {
     status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS
 }
 
-fn accepted(response: Response<Body>) -> io::Result<Response<Body>> {
+fn check_status(response: Response<Body>) -> io::Result<Response<Body>> {
     let status = response.status();
     if status.is_success() {
         return Ok(response);
     }
-    let said = text(response).unwrap_or_default();
+    let body = read_text(response).unwrap_or_default();
     let kind = match status {
         StatusCode::NOT_FOUND => io::ErrorKind::NotFound,
         StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED => io::ErrorKind::PermissionDenied,
         _ => io::ErrorKind::Other,
     };
-    let message = message(&said);
+    let message = error_message(&body);
     Err(io::Error::new(
         kind,
         format!("the object store says {status}: {message}"),
@@ -267,21 +272,21 @@ fn accepted(response: Response<Body>) -> io::Result<Response<Body>> {
 }
 
 /// What an answer in XML gives as the reason.
-fn message(said: &str) -> &str {
-    let begin = said.split_once("<Message>").map(|(_, rest)| rest);
+fn error_message(body: &str) -> &str {
+    let begin = body.split_once("<Message>").map(|(_, rest)| rest);
     let message = begin.and_then(|rest| rest.split_once("</Message>"));
     message.map_or("nothing more", |(message, _)| message)
 }
 
-fn text(response: Response<Body>) -> io::Result<String> {
+fn read_text(response: Response<Body>) -> io::Result<String> {
     let mut text = String::new();
     let reader = response.into_body().into_reader();
-    reader.take(TEXT_BYTES_MAX).read_to_string(&mut text)?;
+    reader.take(MAX_TEXT_BYTES).read_to_string(&mut text)?;
     Ok(text)
 }
 
 /// The next `length` bytes.
-fn read(bytes: &mut dyn Read, length: u64) -> io::Result<Vec<u8>> {
+fn read_part(bytes: &mut dyn Read, length: u64) -> io::Result<Vec<u8>> {
     let mut part = Vec::with_capacity(length as usize);
     bytes.take(length).read_to_end(&mut part)?;
     match part.len() as u64 == length {

@@ -3,16 +3,16 @@
 
 use plurix::{Ptr, Result, Station};
 
-use super::Program;
+use super::Workload;
 use super::registers::element;
-use crate::history::Purpose;
-use crate::recorder::{Recorder, transaction};
+use crate::history::TransactionKind;
+use crate::recorder::{Recorder, run_transaction};
 use crate::tables::SLOTS;
 
 /// Words of a block whose values the history tells; the rest is only compared with the pattern.
-const TOLD: usize = 6;
+const RECORDED_WORDS: usize = 6;
 
-impl Program {
+impl Workload {
     /// Frees the block in some slot, or puts one there.
     pub(super) fn churn(&mut self, station: &mut Station) -> Result<()> {
         let slot = element(self.tables.slots, self.random.below(SLOTS as u64) as usize);
@@ -21,8 +21,8 @@ impl Program {
             1..4 => self.random.within(40..400),
             _ => self.random.within(1..24),
         };
-        let tag = self.unique();
-        transaction(&self.journal, station, Purpose::Churn, None, |tx| {
+        let tag = self.unique_value();
+        run_transaction(&self.history, station, TransactionKind::Churn, None, |tx| {
             let block = tx.get_plain(slot)?;
             if block.is_null() {
                 let block = fill(tx, words as usize, tag)?;
@@ -39,18 +39,18 @@ impl Program {
 fn fill(tx: &mut Recorder<'_, '_>, words: usize, tag: u64) -> Result<Ptr<[u64]>> {
     let values: Vec<u64> = (0..words as u64).map(|index| pattern(tag, index)).collect();
     let block = tx.tx.alloc_slice_from(&values)?;
-    for (index, value) in values.iter().enumerate().take(TOLD) {
+    for (index, value) in values.iter().enumerate().take(RECORDED_WORDS) {
         tx.set(element(block, index), *value)?;
     }
     Ok(block)
 }
 
 fn check(tx: &Recorder<'_, '_>, block: Ptr<[u64]>) -> Result<()> {
-    for index in 0..block.len().min(TOLD) {
+    for index in 0..block.len().min(RECORDED_WORDS) {
         tx.get(element(block, index))?;
     }
     if !is_intact(tx.tx.get(block)?) {
-        tx.broken(format!("{block:?} does not hold its pattern"));
+        tx.report_corruption(format!("{block:?} does not hold its pattern"));
     }
     Ok(())
 }

@@ -1,51 +1,57 @@
 //! Lists that only grow. Whoever reads one sees the order in which others have appended to it, and so the histories
-//! alone tell whether some order of all transactions explains them: see `judge/appends.rs`.
+//! alone tell whether some order of all transactions explains them: see `checker/list_append.rs`.
 
 use plurix::{Result, Station};
 
-use super::Program;
+use super::Workload;
 use super::registers::element;
-use crate::history::{Purpose, now_ns};
-use crate::recorder::transaction;
+use crate::history::{TransactionKind, now_ns};
+use crate::recorder::run_transaction;
 use crate::tables::{LIST_WORDS, LISTS};
 
 /// So many lists are in use at a time, until they are full.
-const IN_USE: u64 = 4;
+const ACTIVE_LISTS: u64 = 4;
 
-impl Program {
+impl Workload {
     /// Reads two lists, and appends to none, one or both of them.
     pub(super) fn append(&mut self, station: &mut Station) -> Result<()> {
-        let first = self.full_lists + self.random.below(IN_USE);
-        let second = self.full_lists + self.random.below(IN_USE);
+        let first = self.full_lists + self.random.below(ACTIVE_LISTS);
+        let second = self.full_lists + self.random.below(ACTIVE_LISTS);
         let mut lists = vec![(first, self.random.chance(70))];
         if second != first {
             lists.push((second, self.random.chance(30)));
         }
         let appends = lists.iter().any(|(_, appends)| *appends);
-        let asked = (!appends).then(now_ns);
+        let latest_requested_at = (!appends).then(now_ns);
         if !appends {
             station.latest()?;
         }
-        let (table, value) = (self.tables.lists, self.unique());
+        let (table, value) = (self.tables.lists, self.unique_value());
         let mut is_full = false;
-        transaction(&self.journal, station, Purpose::List, asked, |tx| {
-            is_full = false;
-            for (list, appends) in &lists {
-                let begin = (*list as usize % LISTS) * LIST_WORDS;
-                let word = |index| element(table, begin + index);
-                let length = tx.get(word(0))?;
-                for index in 1..=length as usize {
-                    tx.get(word(index))?;
+        run_transaction(
+            &self.history,
+            station,
+            TransactionKind::List,
+            latest_requested_at,
+            |tx| {
+                is_full = false;
+                for (list, appends) in &lists {
+                    let begin = (*list as usize % LISTS) * LIST_WORDS;
+                    let word = |index| element(table, begin + index);
+                    let length = tx.get(word(0))?;
+                    for index in 1..=length as usize {
+                        tx.get(word(index))?;
+                    }
+                    let last = length as usize + 1;
+                    is_full |= last == LIST_WORDS;
+                    if *appends && last < LIST_WORDS {
+                        tx.set(word(last), value)?;
+                        tx.set(word(0), last as u64)?;
+                    }
                 }
-                let last = length as usize + 1;
-                is_full |= last == LIST_WORDS;
-                if *appends && last < LIST_WORDS {
-                    tx.set(word(last), value)?;
-                    tx.set(word(0), last as u64)?;
-                }
-            }
-            Ok(())
-        })?;
+                Ok(())
+            },
+        )?;
         self.full_lists += u64::from(is_full);
         Ok(())
     }

@@ -9,54 +9,62 @@ mod tasks;
 use plurix::{Result, Station};
 use plurix_sim::Random;
 
-use crate::history::Journal;
+use crate::history::HistoryWriter;
 use crate::tables::Tables;
 pub(crate) use churn::is_intact;
-pub(crate) use tasks::{Task, answer, run_one};
+pub(crate) use tasks::{ChaosTask, expected_result, run_one};
 
 /// One worker's program.
-pub(crate) struct Program {
-    journal: Journal,
+pub(crate) struct Workload {
+    history: HistoryWriter,
     tables: Tables,
     random: Random,
     /// Makes the values that this worker writes differ from all others.
-    life: u64,
+    value_prefix: u64,
     written: u64,
     /// How often each part is run, in proportion to the others.
-    mix: [(u64, Part); PARTS.len()],
+    mix: [(u64, Operation); OPERATIONS.len()],
     /// So many lists had no room any more when they were seen.
     full_lists: u64,
 }
 
 /// A part of the program: one transaction.
-type Part = fn(&mut Program, &mut Station) -> Result<()>;
+type Operation = fn(&mut Workload, &mut Station) -> Result<()>;
 
 /// The parts, and how often each is run usually.
-const PARTS: [(u64, Part); 8] = [
-    (15, Program::transfer),
-    (8, Program::audit_sometimes_strictly),
-    (15, Program::count),
-    (12, Program::mark),
-    (10, Program::look),
-    (10, Program::append),
-    (12, Program::churn),
-    (2, Program::spawn),
+const OPERATIONS: [(u64, Operation); 8] = [
+    (15, Workload::transfer),
+    (8, Workload::random_audit),
+    (15, Workload::increment),
+    (12, Workload::blind_write),
+    (10, Workload::read_random),
+    (10, Workload::append),
+    (12, Workload::churn),
+    (2, Workload::spawn),
 ];
 
-impl Program {
+impl Workload {
     /// The program of worker `worker` in its life number `life`.
-    pub(crate) fn new(seed: u64, worker: u32, life: u32, journal: Journal, tables: Tables) -> Self {
-        let life = u64::from(worker) << 48 | u64::from(life) << 32;
+    pub(crate) fn new(
+        seed: u64,
+        worker: u32,
+        incarnation: u32,
+        history: HistoryWriter,
+        tables: Tables,
+    ) -> Self {
+        let value_prefix = u64::from(worker) << 48 | u64::from(incarnation) << 32;
         // Of a seed, some parts may be much more frequent than others.
-        let mut of_seed = Random::of_stream(seed, 1);
+        let mut mix_random = Random::from_stream(seed, 1);
         Self {
-            journal,
+            history,
             tables,
-            random: Random::of_stream(seed, 16 + life),
-            life,
+            random: Random::from_stream(seed, 16 + value_prefix),
+            value_prefix,
             written: 0,
             full_lists: 0,
-            mix: PARTS.map(|(usual, part)| (usual * of_seed.pick(&[1, 2, 4]), part)),
+            mix: OPERATIONS.map(|(base_weight, operation)| {
+                (base_weight * mix_random.pick(&[1, 2, 4]), operation)
+            }),
         }
     }
 
@@ -64,23 +72,23 @@ impl Program {
     pub(crate) fn step(&mut self, station: &mut Station) -> Result<()> {
         let mut drawn = self
             .random
-            .within(0..self.mix.iter().map(|part| part.0).sum());
-        for (often, part) in self.mix {
-            if drawn < often {
-                part(self, station)?;
+            .within(0..self.mix.iter().map(|operation| operation.0).sum());
+        for (weight, operation) in self.mix {
+            if drawn < weight {
+                operation(self, station)?;
                 break;
             }
-            drawn -= often;
+            drawn -= weight;
         }
         if self.random.chance(20) {
-            run_one(&self.journal, station)?;
+            run_one(&self.history, station)?;
         }
         Ok(())
     }
 
     /// A value that nobody else ever writes.
-    fn unique(&mut self) -> u64 {
+    fn unique_value(&mut self) -> u64 {
         self.written += 1;
-        self.life | self.written
+        self.value_prefix | self.written
     }
 }

@@ -2,42 +2,42 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-const DAY: u64 = 86_400;
+const SECONDS_PER_DAY: u64 = 86_400;
 
 /// `2026-11-23 06:47:21 UTC`, of a time since 1970.
-pub(crate) fn date(since: Duration) -> String {
-    let seconds = since.as_secs();
-    let (year, month, day) = civil(seconds / DAY);
+pub(crate) fn format_date(unix_time: Duration) -> String {
+    let seconds = unix_time.as_secs();
+    let (year, month, day) = civil_from_days(seconds / SECONDS_PER_DAY);
     let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
     format!("{year}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
 }
 
 /// How long ago a time since 1970 was; nothing for what is yet to come.
-pub(super) fn age(since: Duration) -> Duration {
+pub(super) fn age(unix_time: Duration) -> Duration {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    now.unwrap_or_default().saturating_sub(since)
+    now.unwrap_or_default().saturating_sub(unix_time)
 }
 
 /// `12 s`, `5 min`, `3 h`, `2 d`.
-pub(crate) fn show_age(age: Duration) -> String {
+pub(crate) fn format_age(age: Duration) -> String {
     match age.as_secs() {
         seconds @ 0..120 => format!("{seconds} s"),
         seconds @ 120..7200 => format!("{} min", seconds / 60),
         seconds @ 7200..172_800 => format!("{} h", seconds / 3600),
-        seconds => format!("{} d", seconds / DAY),
+        seconds => format!("{} d", seconds / SECONDS_PER_DAY),
     }
 }
 
 /// Year, month and day of a number of days since 1970-01-01 (Hinnant, "chrono-Compatible Low-Level
 /// Date Algorithms", 2013, `civil_from_days`).
-fn civil(days: u64) -> (u64, u64, u64) {
+fn civil_from_days(days: u64) -> (u64, u64, u64) {
     let days = days + 719_468;
     let era = days / 146_097;
-    let of_era = days % 146_097;
-    let year = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
-    let of_year = of_era - (365 * year + year / 4 - year / 100);
-    let month = (5 * of_year + 2) / 153;
-    let day = of_year - (153 * month + 2) / 5 + 1;
+    let day_of_era = days % 146_097;
+    let year = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let day_of_year = day_of_era - (365 * year + year / 4 - year / 100);
+    let month = (5 * day_of_year + 2) / 153;
+    let day = day_of_year - (153 * month + 2) / 5 + 1;
     let month = if month < 10 { month + 3 } else { month - 9 };
     (year + era * 400 + u64::from(month <= 2), month, day)
 }
@@ -47,20 +47,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_dates() {
+    fn unix_times_are_formatted_as_utc_dates() {
         for (seconds, expected) in [
             (0, "1970-01-01 00:00:00 UTC"),
             (951_782_400, "2000-02-29 00:00:00 UTC"),
             (1_795_416_441, "2026-11-23 06:47:21 UTC"),
         ] {
-            assert_eq!(date(Duration::from_secs(seconds)), expected);
+            assert_eq!(format_date(Duration::from_secs(seconds)), expected);
         }
     }
 
     #[test]
-    fn ages_are_told_in_units_that_fit() {
+    fn ages_are_formatted_in_a_suitable_unit() {
         for (seconds, expected) in [(7, "7 s"), (300, "5 min"), (7200, "2 h"), (864_000, "10 d")] {
-            assert_eq!(show_age(Duration::from_secs(seconds)), expected);
+            assert_eq!(format_age(Duration::from_secs(seconds)), expected);
         }
     }
 }

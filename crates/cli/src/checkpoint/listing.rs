@@ -3,24 +3,24 @@
 use std::time::Duration;
 
 use plurix::CheckpointStatus;
-use plurix::checkpoints::{ImageFile, ImageState, ImageVerdict, Inspection, inspect};
+use plurix::checkpoints::{CheckpointFileInfo, FileState, FileVerification, Inspector, inspect};
 use serde::Serialize;
 
-use super::progress::showing;
-use super::{Place, ShowOptions, VerifyOptions, calendar};
-use crate::units::{show_bytes, show_duration};
+use super::progress::with_progress;
+use super::{DirArgs, ShowOptions, VerifyOptions, calendar};
+use crate::units::{format_bytes, format_duration};
 use crate::{Exit, output, table};
 
 /// A checkpoint in JSON.
 #[derive(Debug, Serialize)]
-pub(crate) struct Row {
+pub(crate) struct CheckpointRow {
     #[serde(flatten)]
     pub(super) status: CheckpointStatus,
     age_ms: u64,
 }
 
-impl Row {
-    pub(crate) fn of(status: CheckpointStatus) -> Self {
+impl CheckpointRow {
+    pub(crate) fn new(status: CheckpointStatus) -> Self {
         let age_ms = age_ms(&status);
         Self { status, age_ms }
     }
@@ -36,103 +36,111 @@ pub(crate) fn age_ms(status: &CheckpointStatus) -> u64 {
 }
 
 /// Number, cut and age of a checkpoint, on part of a line.
-pub(crate) fn brief(status: &CheckpointStatus) -> String {
-    let age = calendar::show_age(age(status));
-    format!("checkpoint {} of {}, {age} old", status.id, cut(status))
+pub(crate) fn describe_checkpoint(status: &CheckpointStatus) -> String {
+    let age = calendar::format_age(age(status));
+    format!(
+        "checkpoint {} of {}, {age} old",
+        status.id,
+        format_position(status)
+    )
 }
 
 /// Shows checkpoints, one a line.
-pub(crate) fn table<'a>(checkpoints: impl IntoIterator<Item = &'a Row>) {
-    let rows = checkpoints.into_iter().map(|Row { status, .. }| {
+pub(crate) fn print_table<'a>(checkpoints: impl IntoIterator<Item = &'a CheckpointRow>) {
+    let rows = checkpoints.into_iter().map(|CheckpointRow { status, .. }| {
         vec![
             status.id.to_string(),
-            cut(status),
+            format_position(status),
             status.strategy.clone(),
             status.pages.to_string(),
             status.changed.to_string(),
             status
                 .snooped_percent
-                .map_or_else(String::new, |share| format!("{share} %")),
-            status.carried.to_string(),
-            show_bytes(status.bytes),
-            show_duration(Duration::from_micros(status.took_us)),
-            calendar::show_age(age(status)),
+                .map_or_else(String::new, |percent| format!("{percent} %")),
+            status.compacted.to_string(),
+            format_bytes(status.bytes),
+            format_duration(Duration::from_micros(status.duration_us)),
+            calendar::format_age(age(status)),
         ]
     });
-    let head = "id|cut|strategy|pages|changed|snooped|carried|size|took|age";
-    table::print(head, rows);
+    let header = "id|cut|strategy|pages|changed|snooped|carried|size|took|age";
+    table::print(header, rows);
 }
 
 /// A generation and a commit, as messages have them.
-pub(super) fn cut(status: &CheckpointStatus) -> String {
+pub(super) fn format_position(status: &CheckpointStatus) -> String {
     format!("g{}c{}", status.generation, status.commit)
 }
 
-pub(super) fn list(place: &Place) -> anyhow::Result<Exit> {
-    let found = inspect(&place.dir)?;
-    warn(&found);
-    let checkpoints = found.checkpoints().iter();
-    let rows: Vec<_> = checkpoints.map(|it| Row::of(it.status())).collect();
-    output::reply(place.json, &rows, |rows| match rows[..] {
-        [] => output::line("no checkpoint yet; 'plurix checkpoint now' has a page server take one"),
-        _ => table(rows),
+pub(super) fn list(args: &DirArgs) -> anyhow::Result<Exit> {
+    let inspector = inspect(&args.dir)?;
+    warn_skipped(&inspector);
+    let checkpoints = inspector.checkpoints().iter();
+    let rows: Vec<_> = checkpoints
+        .map(|it| CheckpointRow::new(it.status()))
+        .collect();
+    output::print_result(args.json, &rows, |rows| match rows[..] {
+        [] => output::print_line(
+            "no checkpoint yet; 'plurix checkpoint now' has a page server take one",
+        ),
+        _ => print_table(rows),
     })
 }
 
 /// Says what is wrong though it can be lived with.
-fn warn(found: &Inspection) {
-    for passed in found.passed_over() {
-        output::note(format_args!(
+fn warn_skipped(inspector: &Inspector) {
+    for skipped in inspector.skipped() {
+        output::eprint_line(format_args!(
             "warning: {}; the other one counts",
-            passed.why
+            skipped.reason
         ));
     }
 }
 
 /// An image in JSON.
 #[derive(Debug, Serialize)]
-struct Image {
+struct FileRow {
     id: u32,
     bytes: u64,
     pages: u64,
-    is_condemned: bool,
+    is_marked_damaged: bool,
 }
 
-impl From<&ImageFile> for Image {
-    fn from(image: &ImageFile) -> Self {
+impl From<&CheckpointFileInfo> for FileRow {
+    fn from(file: &CheckpointFileInfo) -> Self {
         Self {
-            id: image.id.0,
-            bytes: image.bytes,
-            pages: image.pages,
-            is_condemned: image.is_condemned,
+            id: file.id.0,
+            bytes: file.bytes,
+            pages: file.pages,
+            is_marked_damaged: file.is_marked_damaged,
         }
     }
 }
 
 /// Everything of a checkpoint in JSON.
 #[derive(Debug, Serialize)]
-struct Whole {
+struct CheckpointDetails {
     #[serde(flatten)]
-    row: Row,
+    row: CheckpointRow,
     cluster: String,
     heap_bytes: u64,
-    files: Vec<Image>,
+    files: Vec<FileRow>,
 }
 
 pub(super) fn show(options: &ShowOptions) -> anyhow::Result<Exit> {
-    let found = inspect(&options.place.dir)?;
-    warn(&found);
-    let checkpoint = found.checkpoint(options.id)?;
-    let images = found.images(checkpoint);
+    let inspector = inspect(&options.place.dir)?;
+    warn_skipped(&inspector);
+    let checkpoint = inspector.checkpoint(options.id)?;
+    let files = inspector.files(checkpoint);
     let status = checkpoint.status();
     if options.place.json {
-        let whole = Whole {
-            row: Row::of(status),
-            cluster: found.cluster().to_string(),
-            heap_bytes: found.heap_bytes(),
-            files: images.iter().map(Image::from).collect(),
+        let details = CheckpointDetails {
+            row: CheckpointRow::new(status),
+            cluster: inspector.cluster().to_string(),
+            heap_bytes: inspector.heap_bytes(),
+            files: files.iter().map(FileRow::from).collect(),
         };
-        output::line(serde_json::to_string_pretty(&whole)?);
+        output::print_line(serde_json::to_string_pretty(&details)?);
         return Ok(Exit::Done);
     }
     let taken = Duration::from_millis(status.taken_at_ms);
@@ -144,39 +152,43 @@ pub(super) fn show(options: &ShowOptions) -> anyhow::Result<Exit> {
         ),
         format!(
             "taken       {}, {} ago, in {}",
-            calendar::date(taken),
-            calendar::show_age(age(&status)),
-            show_duration(Duration::from_micros(status.took_us))
+            calendar::format_date(taken),
+            calendar::format_age(age(&status)),
+            format_duration(Duration::from_micros(status.duration_us))
         ),
         format!(
             "heap        {} pages, {}, of {}",
             status.pages,
-            show_bytes(status.pages * 4096),
-            show_bytes(found.heap_bytes())
+            format_bytes(status.pages * 4096),
+            format_bytes(inspector.heap_bytes())
         ),
         format!(
             "written     {}: {} changed pages, {} carried",
-            show_bytes(status.bytes),
+            format_bytes(status.bytes),
             status.changed,
-            status.carried
+            status.compacted
         ),
         match status.snooped_percent {
-            Some(share) => {
-                format!("snooped     {share} %: no station was asked for these pages")
+            Some(percent) => {
+                format!("snooped     {percent} %: no station was asked for these pages")
             }
             None => "snooped     nothing: the page server was sent all".to_owned(),
         },
-        format!("cluster     {}", found.cluster()),
+        format!("cluster     {}", inspector.cluster()),
     ] {
-        output::line(line);
+        output::print_line(line);
     }
-    let rows = images.iter().map(|image| {
-        let condemned = if image.is_condemned { "damaged" } else { "" };
+    let rows = files.iter().map(|file| {
+        let state = if file.is_marked_damaged {
+            "damaged"
+        } else {
+            ""
+        };
         vec![
-            image.id.0.to_string(),
-            image.pages.to_string(),
-            show_bytes(image.bytes),
-            condemned.to_owned(),
+            file.id.0.to_string(),
+            file.pages.to_string(),
+            format_bytes(file.bytes),
+            state.to_owned(),
         ]
     });
     table::print("image|pages|size|", rows);
@@ -185,93 +197,93 @@ pub(super) fn show(options: &ShowOptions) -> anyhow::Result<Exit> {
 
 /// What was found, in JSON.
 #[derive(Debug, Serialize)]
-struct Verified {
-    is_whole: bool,
-    checkpoints: Vec<Verdict>,
-    files: Vec<VerifiedImage>,
+struct VerifyOutput {
+    is_intact: bool,
+    checkpoints: Vec<CheckpointResult>,
+    files: Vec<FileResult>,
 }
 
 #[derive(Debug, Serialize)]
-struct Verdict {
+struct CheckpointResult {
     id: u32,
-    is_whole: bool,
+    is_intact: bool,
 }
 
 #[derive(Debug, Serialize)]
-struct VerifiedImage {
+struct FileResult {
     #[serde(flatten)]
-    image: Image,
+    file: FileRow,
     state: &'static str,
-    why: Option<String>,
+    reason: Option<String>,
 }
 
 pub(super) fn verify(options: &VerifyOptions) -> anyhow::Result<Exit> {
-    let found = inspect(&options.place.dir)?;
-    warn(&found);
+    let inspector = inspect(&options.place.dir)?;
+    warn_skipped(&inspector);
     let chosen = match options.id {
-        Some(_) => vec![found.checkpoint(options.id)?],
-        None => found.checkpoints().iter().collect(),
+        Some(_) => vec![inspector.checkpoint(options.id)?],
+        None => inspector.checkpoints().iter().collect(),
     };
-    let verdicts = showing("verifying", |told| found.verify(&chosen, told));
-    let is_whole = |images: &[plurix::CheckpointId]| {
-        let damaged = verdicts
+    let results = with_progress("verifying", |progress| inspector.verify(&chosen, progress));
+    let is_intact = |files: &[plurix::CheckpointId]| {
+        let damaged = results
             .iter()
-            .filter(|verdict| matches!(verdict.state, ImageState::Damaged(_)));
+            .filter(|result| matches!(result.state, FileState::Damaged(_)));
         damaged
-            .map(|verdict| verdict.image.id)
-            .all(|id| !images.contains(&id))
+            .map(|result| result.file.id)
+            .all(|id| !files.contains(&id))
     };
-    let verdict = |checkpoint: &&plurix::Checkpoint| Verdict {
+    let result_of = |checkpoint: &&plurix::Checkpoint| CheckpointResult {
         id: checkpoint.id.0,
-        is_whole: is_whole(&checkpoint.images),
+        is_intact: is_intact(&checkpoint.files),
     };
-    let checkpoints: Vec<_> = chosen.iter().map(verdict).collect();
-    let all_whole = checkpoints.iter().all(|verdict| verdict.is_whole);
+    let checkpoints: Vec<_> = chosen.iter().map(result_of).collect();
+    let all_intact = checkpoints.iter().all(|result| result.is_intact);
     if options.place.json {
-        let verified = Verified {
-            is_whole: all_whole,
+        let verified = VerifyOutput {
+            is_intact: all_intact,
             checkpoints,
-            files: verdicts.iter().map(VerifiedImage::from).collect(),
+            files: results.iter().map(FileResult::from).collect(),
         };
-        output::line(serde_json::to_string_pretty(&verified)?);
+        output::print_line(serde_json::to_string_pretty(&verified)?);
     } else {
-        for verdict in verdicts.iter().filter_map(what_is_wrong) {
-            output::line(verdict);
+        for result in results.iter().filter_map(describe_problem) {
+            output::print_line(result);
         }
-        for Verdict { id, is_whole } in checkpoints {
-            let state = if is_whole { "whole" } else { "damaged" };
-            output::line(format_args!("checkpoint {id} is {state}"));
+        for CheckpointResult { id, is_intact } in checkpoints {
+            let state = if is_intact { "whole" } else { "damaged" };
+            output::print_line(format_args!("checkpoint {id} is {state}"));
         }
     }
-    if !all_whole {
-        output::note("error: there is damage; restore the files named from a copy");
+    if !all_intact {
+        output::eprint_line("error: there is damage; restore the files named from a copy");
         return Ok(Exit::Failed);
     }
     Ok(Exit::Done)
 }
 
-fn what_is_wrong(verdict: &ImageVerdict) -> Option<String> {
-    match &verdict.state {
-        ImageState::Whole => None,
-        ImageState::Removed => Some(format!(
+fn describe_problem(result: &FileVerification) -> Option<String> {
+    match &result.state {
+        FileState::Intact => None,
+        FileState::Removed => Some(format!(
             "image {} was removed by the page server meanwhile",
-            verdict.image.id.0
+            result.file.id.0
         )),
-        ImageState::Damaged(error) => Some(error.to_string()),
+        FileState::Damaged(error) => Some(error.to_string()),
     }
 }
 
-impl From<&ImageVerdict> for VerifiedImage {
-    fn from(verdict: &ImageVerdict) -> Self {
-        let state = match &verdict.state {
-            ImageState::Whole => "whole",
-            ImageState::Removed => "removed",
-            ImageState::Damaged(_) => "damaged",
+impl From<&FileVerification> for FileResult {
+    fn from(result: &FileVerification) -> Self {
+        let state = match &result.state {
+            FileState::Intact => "whole",
+            FileState::Removed => "removed",
+            FileState::Damaged(_) => "damaged",
         };
         Self {
-            image: Image::from(&verdict.image),
+            file: FileRow::from(&result.file),
             state,
-            why: what_is_wrong(verdict),
+            reason: describe_problem(result),
         }
     }
 }

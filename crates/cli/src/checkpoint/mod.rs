@@ -8,11 +8,11 @@
 //! ```
 
 pub(crate) mod calendar;
-mod compare;
+mod diff;
+mod export_import;
 mod listing;
 mod progress;
 mod servers;
-mod transfer;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,14 +20,14 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use plurix::CheckpointId;
 
-use crate::contact::{Contact, Query};
+use crate::connect_args::{ConnectArgs, QueryArgs};
 use crate::units::parse_duration;
 use crate::{Exit, output};
-use listing::{Row, table};
-pub(crate) use listing::{age_ms, brief};
-use progress::Waiting;
-pub(crate) use progress::showing;
-pub(crate) use transfer::Imported;
+pub(crate) use export_import::Imported;
+use listing::{CheckpointRow, print_table};
+pub(crate) use listing::{age_ms, describe_checkpoint};
+use progress::Spinner;
+pub(crate) use progress::with_progress;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -47,29 +47,29 @@ Exit codes: 0 done, 1 failed or damaged, 2 wrong usage.";
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
     #[command(subcommand)]
-    what: What,
+    what: Action,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum Action {
     /// Have a page server take a checkpoint now; returns when it is on disk.
     Now(NowOptions),
     /// Show how far the disks of several page servers reach together, and what each of them adds.
-    Servers(Query),
+    Servers(QueryArgs),
     /// List the checkpoints of a directory.
-    List(Place),
+    List(DirArgs),
     /// Show all there is to know of one checkpoint.
     Show(ShowOptions),
     /// Read every byte of checkpoints, and compare the checksums.
     Verify(VerifyOptions),
     /// Show which pages differ between two checkpoints.
-    Diff(compare::DiffOptions),
+    Diff(diff::DiffOptions),
     /// Remove all but the newest checkpoints of a directory that no page server uses.
-    Prune(transfer::PruneOptions),
+    Prune(export_import::PruneOptions),
     /// Write a checkpoint as one file that needs nothing else.
-    Export(transfer::ExportOptions),
+    Export(export_import::ExportOptions),
     /// Make a directory of an exported checkpoint, from which a page server can start.
-    Import(transfer::ImportOptions),
+    Import(export_import::ImportOptions),
 }
 
 const NOW_EXAMPLES: &str = "\
@@ -84,7 +84,7 @@ is the answer.";
 #[command(after_help = NOW_EXAMPLES)]
 struct NowOptions {
     #[command(flatten)]
-    contact: Contact,
+    contact: ConnectArgs,
     /// How long to wait for it.
     #[arg(long, value_name = "TIME", default_value = "10min", value_parser = parse_duration)]
     timeout: Duration,
@@ -95,7 +95,7 @@ struct NowOptions {
 
 /// The directory, and how to print.
 #[derive(Debug, Args)]
-struct Place {
+struct DirArgs {
     /// The page server's directory; it may be running.
     #[arg(long)]
     dir: PathBuf,
@@ -110,7 +110,7 @@ struct ShowOptions {
     #[arg(value_name = "N", value_parser = parse_id)]
     id: Option<CheckpointId>,
     #[command(flatten)]
-    place: Place,
+    place: DirArgs,
 }
 
 const VERIFY_EXAMPLES: &str = "\
@@ -128,30 +128,30 @@ struct VerifyOptions {
     #[arg(value_name = "N", value_parser = parse_id)]
     id: Option<CheckpointId>,
     #[command(flatten)]
-    place: Place,
+    place: DirArgs,
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     match &options.what {
-        What::Now(options) => now(options),
-        What::Servers(query) => servers::show(query),
-        What::List(place) => listing::list(place),
-        What::Show(options) => listing::show(options),
-        What::Verify(options) => listing::verify(options),
-        What::Diff(options) => compare::diff(options),
-        What::Prune(options) => transfer::prune(options),
-        What::Export(options) => transfer::export(options),
-        What::Import(options) => transfer::import(options),
+        Action::Now(options) => take_now(options),
+        Action::Servers(query) => servers::show(query),
+        Action::List(args) => listing::list(args),
+        Action::Show(options) => listing::show(options),
+        Action::Verify(options) => listing::verify(options),
+        Action::Diff(options) => diff::diff(options),
+        Action::Prune(options) => export_import::prune(options),
+        Action::Export(options) => export_import::export(options),
+        Action::Import(options) => export_import::import(options),
     }
 }
 
-fn now(options: &NowOptions) -> anyhow::Result<Exit> {
+fn take_now(options: &NowOptions) -> anyhow::Result<Exit> {
     let credentials = options.contact.credentials()?;
-    let waiting = Waiting::start("taking a checkpoint");
+    let spinner = Spinner::start("taking a checkpoint");
     let taken = plurix::checkpoint(&options.contact.address, credentials, options.timeout);
-    waiting.end();
-    output::reply(options.json, &Row::of(taken?), |row| {
-        table([row]);
+    spinner.finish();
+    output::print_result(options.json, &CheckpointRow::new(taken?), |row| {
+        print_table([row]);
     })
 }
 

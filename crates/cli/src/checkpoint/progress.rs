@@ -8,18 +8,18 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use crate::output;
 
-const BAR: &str = "{msg} {bar:32} {percent} %, {elapsed} of {duration}";
-const SPINNER: &str = "{spinner} {msg}, {elapsed}";
+const BAR_TEMPLATE: &str = "{msg} {bar:32} {percent} %, {elapsed} of {duration}";
+const SPINNER_TEMPLATE: &str = "{spinner} {msg}, {elapsed}";
 const SPINNER_PERIOD: Duration = Duration::from_millis(100);
 /// Without a terminal, whoever waits is told so often.
 const LINE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Does something that tells how much is done of all, and shows that.
-pub(crate) fn showing<T>(
-    what: &'static str,
+pub(crate) fn with_progress<T>(
+    label: &'static str,
     work: impl FnOnce(&mut dyn FnMut(u64, u64)) -> T,
 ) -> T {
-    let mut bar = Bar::new(what);
+    let mut bar = Bar::new(label);
     let result = work(&mut |done, total| bar.update(done, total));
     bar.bar.iter().for_each(ProgressBar::finish_and_clear);
     result
@@ -27,17 +27,17 @@ pub(crate) fn showing<T>(
 
 /// How far something is of which the end is known.
 struct Bar {
-    what: &'static str,
+    label: &'static str,
     bar: Option<ProgressBar>,
-    told: Instant,
+    printed_at: Instant,
 }
 
 impl Bar {
-    fn new(what: &'static str) -> Self {
+    fn new(label: &'static str) -> Self {
         Self {
-            what,
-            bar: on_terminal(what, BAR),
-            told: Instant::now(),
+            label,
+            bar: terminal_bar(label, BAR_TEMPLATE),
+            printed_at: Instant::now(),
         }
     }
 
@@ -46,35 +46,35 @@ impl Bar {
         if let Some(bar) = &self.bar {
             bar.set_length(total);
             bar.set_position(done);
-        } else if self.told.elapsed() >= LINE_PERIOD {
-            self.told = Instant::now();
+        } else if self.printed_at.elapsed() >= LINE_PERIOD {
+            self.printed_at = Instant::now();
             let percent = done * 100 / total.max(1);
-            output::note(format_args!("{}: {percent} %", self.what));
+            output::eprint_line(format_args!("{}: {percent} %", self.label));
         }
     }
 }
 
 /// Something of which the end is not known.
-pub(super) struct Waiting(Option<ProgressBar>);
+pub(super) struct Spinner(Option<ProgressBar>);
 
-impl Waiting {
-    pub(super) fn start(what: &'static str) -> Self {
-        let bar = on_terminal(what, SPINNER);
+impl Spinner {
+    pub(super) fn start(label: &'static str) -> Self {
+        let bar = terminal_bar(label, SPINNER_TEMPLATE);
         bar.iter()
             .for_each(|bar| bar.enable_steady_tick(SPINNER_PERIOD));
         Self(bar)
     }
 
-    pub(super) fn end(self) {
+    pub(super) fn finish(self) {
         self.0.iter().for_each(ProgressBar::finish_and_clear);
     }
 }
 
-fn on_terminal(what: &'static str, template: &str) -> Option<ProgressBar> {
+fn terminal_bar(label: &'static str, template: &str) -> Option<ProgressBar> {
     if !std::io::stderr().is_terminal() {
         return None;
     }
     let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
     let style = ProgressStyle::with_template(template).expect("a constant that is well-formed");
-    Some(bar.with_style(style).with_message(what))
+    Some(bar.with_style(style).with_message(label))
 }

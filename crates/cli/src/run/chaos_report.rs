@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::chaos::{Chaos, StrikeKind};
-use super::kills::{Doing, Kill};
-use super::plan::Who;
-use super::tally::Spread;
+use super::chaos::{ChaosSchedule, FaultKind};
+use super::kill_spec::MemberId;
+use super::recovery_times::{FaultRecord, MemberState};
+use super::stats::TimePercentiles;
 use crate::table;
-use crate::units::show_duration;
+use crate::units::format_duration;
 
 /// So many kills are shown to people, those that took the longest; JSON has all of them.
-const SHOWN_MAX: usize = 40;
+const MAX_FAULTS_SHOWN: usize = 40;
 const LEGEND: &str = "\
 at s: since the set up; was: what the victim was doing; log: records replayed
 back: ms from the kill until a successor was a member, or led; any: until a
@@ -25,53 +25,53 @@ pause, stall and hang are SIGSTOP; a process that resumes may need no successor.
 #[derive(Debug, Serialize)]
 pub(super) struct ChaosReport {
     pub(super) seed: u64,
-    pub(super) wished_s: f64,
-    pub(super) every_s: f64,
+    pub(super) duration_s: f64,
+    pub(super) interval_s: f64,
     /// The program had ended before chaos was over.
     pub(super) ended_early: bool,
     /// Page servers that came back with less than was answered.
     pub(super) rollbacks: usize,
-    pub(super) by_kind: Vec<Figures>,
-    pub(super) kills: Vec<Kill>,
+    pub(super) by_kind: Vec<KindSummary>,
+    pub(super) faults: Vec<FaultRecord>,
 }
 
 /// The kills of one kind.
 #[derive(Debug, Serialize)]
-pub(super) struct Figures {
+pub(super) struct KindSummary {
     pub(super) kind: &'static str,
-    pub(super) kills: usize,
-    pub(super) back: Option<Spread>,
-    pub(super) any_commit: Option<Spread>,
-    pub(super) own_commit: Option<Spread>,
+    pub(super) count: usize,
+    pub(super) ready: Option<TimePercentiles>,
+    pub(super) any_commit: Option<TimePercentiles>,
+    pub(super) own_commit: Option<TimePercentiles>,
 }
 
-impl Figures {
-    fn of(kind: &'static str, kills: &[&Kill]) -> Self {
+impl KindSummary {
+    fn new(kind: &'static str, faults: &[&FaultRecord]) -> Self {
         Self {
             kind,
-            kills: kills.len(),
-            back: Spread::of(kills.iter().map(|kill| kill.back_after_ms)),
-            any_commit: Spread::of(kills.iter().map(|kill| kill.any_commit_after_ms)),
-            own_commit: Spread::of(kills.iter().map(|kill| kill.own_commit_after_ms)),
+            count: faults.len(),
+            ready: TimePercentiles::of(faults.iter().map(|fault| fault.ready_after_ms)),
+            any_commit: TimePercentiles::of(faults.iter().map(|fault| fault.any_commit_after_ms)),
+            own_commit: TimePercentiles::of(faults.iter().map(|fault| fault.own_commit_after_ms)),
         }
     }
 }
 
 /// The row of the figures that a kill counts in.
-fn kind(kill: &Kill) -> &'static str {
-    match (kill.kind, kill.doing, kill.who) {
-        (StrikeKind::Pause, ..) => "paused",
-        (StrikeKind::Stall, ..) => "stalled",
-        (StrikeKind::Hang, ..) => "hung",
-        (_, Doing::Recovering, _) => "while recovering",
-        (StrikeKind::Two, ..) => "two at once",
-        (StrikeKind::All, ..) => "all at once",
-        (_, _, Who::Server(_)) => "page server",
-        (_, _, Who::Station(_)) => "station",
+fn category(fault: &FaultRecord) -> &'static str {
+    match (fault.kind, fault.state, fault.member) {
+        (FaultKind::Pause, ..) => "paused",
+        (FaultKind::Stall, ..) => "stalled",
+        (FaultKind::Hang, ..) => "hung",
+        (_, MemberState::Recovering, _) => "while recovering",
+        (FaultKind::Two, ..) => "two at once",
+        (FaultKind::All, ..) => "all at once",
+        (_, _, MemberId::Server(_)) => "page server",
+        (_, _, MemberId::Station(_)) => "station",
     }
 }
 
-const KINDS: [&str; 8] = [
+const CATEGORIES: [&str; 8] = [
     "station",
     "page server",
     "two at once",
@@ -83,25 +83,31 @@ const KINDS: [&str; 8] = [
 ];
 
 impl ChaosReport {
-    pub(super) fn new(chaos: &Chaos, kills: &[Kill]) -> Self {
-        let by_kind = KINDS.iter().map(|name| {
-            let of_kind: Vec<_> = kills.iter().filter(|kill| kind(kill) == *name).collect();
-            Figures::of(name, &of_kind)
+    pub(super) fn new(chaos: &ChaosSchedule, faults: &[FaultRecord]) -> Self {
+        let by_kind = CATEGORIES.iter().map(|name| {
+            let of_kind: Vec<_> = faults
+                .iter()
+                .filter(|fault| category(fault) == *name)
+                .collect();
+            KindSummary::new(name, &of_kind)
         });
         Self {
             seed: chaos.seed,
-            wished_s: chaos.time.as_secs_f64(),
-            every_s: chaos.every.as_secs_f64(),
+            duration_s: chaos.duration.as_secs_f64(),
+            interval_s: chaos.interval.as_secs_f64(),
             ended_early: !chaos.is_over(),
-            rollbacks: kills.iter().filter(|k| k.rolled_back == Some(true)).count(),
-            by_kind: by_kind.filter(|figures| figures.kills > 0).collect(),
-            kills: kills.to_vec(),
+            rollbacks: faults
+                .iter()
+                .filter(|k| k.rolled_back == Some(true))
+                .count(),
+            by_kind: by_kind.filter(|summary| summary.count > 0).collect(),
+            faults: faults.to_vec(),
         }
     }
 
-    fn head(&self) -> String {
-        let show = |seconds| show_duration(Duration::from_secs_f64(seconds));
-        let kills = match self.kills.len() {
+    fn heading(&self) -> String {
+        let format_seconds = |seconds| format_duration(Duration::from_secs_f64(seconds));
+        let faults = match self.faults.len() {
             1 => "1 fault".to_owned(),
             count => format!("{count} faults"),
         };
@@ -114,32 +120,33 @@ impl ChaosReport {
             false => "",
         };
         format!(
-            "chaos of seed {}: {kills} in {}, a strike each {}\n{rollbacks}{early}",
+            "chaos of seed {}: {faults} in {}, a strike each {}\n{rollbacks}{early}",
             self.seed,
-            show(self.wished_s),
-            show(self.every_s),
+            format_seconds(self.duration_s),
+            format_seconds(self.interval_s),
         )
     }
 
     /// The kills to show, in their order.
-    fn shown(&self) -> Vec<&Kill> {
-        let mut kills: Vec<_> = self.kills.iter().collect();
-        if kills.len() > SHOWN_MAX {
-            let slowness = |kill: &Kill| match (kill.back_after_ms, kill.any_commit_after_ms) {
-                (Some(back), Some(any)) => back.max(any),
-                (None, Some(any)) if kill.resumed_after_ms.is_some() => any,
-                _ => f64::INFINITY,
-            };
-            kills.sort_by(|a, b| slowness(b).total_cmp(&slowness(a)));
-            kills.truncate(SHOWN_MAX);
-            kills.sort_by(|a, b| a.at_s.total_cmp(&b.at_s));
+    fn shown(&self) -> Vec<&FaultRecord> {
+        let mut faults: Vec<_> = self.faults.iter().collect();
+        if faults.len() > MAX_FAULTS_SHOWN {
+            let slowness =
+                |fault: &FaultRecord| match (fault.ready_after_ms, fault.any_commit_after_ms) {
+                    (Some(ready), Some(any)) => ready.max(any),
+                    (None, Some(any)) if fault.resumed_after_ms.is_some() => any,
+                    _ => f64::INFINITY,
+                };
+            faults.sort_by(|a, b| slowness(b).total_cmp(&slowness(a)));
+            faults.truncate(MAX_FAULTS_SHOWN);
+            faults.sort_by(|a, b| a.at_s.total_cmp(&b.at_s));
         }
-        kills
+        faults
     }
 }
 
 /// A time in a narrow column.
-fn ms(time: Option<f64>) -> String {
+fn format_ms(time: Option<f64>) -> String {
     match time {
         None => "-".to_owned(),
         Some(time) if time < 100.0 => format!("{time:.1}"),
@@ -147,40 +154,42 @@ fn ms(time: Option<f64>) -> String {
     }
 }
 
-fn row(kill: &Kill) -> Vec<String> {
-    let doing = match kill.doing {
-        Doing::Working => "works",
-        Doing::Leading => "leads",
-        Doing::Following => "follows",
-        Doing::Starting => "starts",
-        Doing::Recovering => "recovers",
+fn row(fault: &FaultRecord) -> Vec<String> {
+    let state = match fault.state {
+        MemberState::Working => "works",
+        MemberState::Leading => "leads",
+        MemberState::Following => "follows",
+        MemberState::Starting => "starts",
+        MemberState::Recovering => "recovers",
     };
-    let who = match kill.who {
-        Who::Server(0) => "server".to_owned(),
-        Who::Server(number) => format!("server {number}"),
-        station @ Who::Station(_) => station.to_string(),
+    let member = match fault.member {
+        MemberId::Server(0) => "server".to_owned(),
+        MemberId::Server(number) => format!("server {number}"),
+        station @ MemberId::Station(_) => station.to_string(),
     };
-    let term = match kill.term_after {
-        Some(after) if after != kill.term_before => format!("{}\u{2192}{after}", kill.term_before),
-        _ => kill.term_before.to_string(),
+    let term = match fault.term_after {
+        Some(after) if after != fault.term_before => {
+            format!("{}\u{2192}{after}", fault.term_before)
+        }
+        _ => fault.term_before.to_string(),
     };
-    let log = kill.records_replayed;
+    let log = fault.records_replayed;
     vec![
-        show_at(kill.at_s),
-        kill.kind.name().to_owned(),
-        who,
-        kill.pid.to_string(),
-        doing.to_owned(),
-        ms(kill.back_after_ms),
-        ms(kill.any_commit_after_ms),
-        ms(kill.own_commit_after_ms),
+        format_time(fault.at_s),
+        fault.kind.name().to_owned(),
+        member,
+        fault.pid.to_string(),
+        state.to_owned(),
+        format_ms(fault.ready_after_ms),
+        format_ms(fault.any_commit_after_ms),
+        format_ms(fault.own_commit_after_ms),
         term,
-        log.map_or("-".to_owned(), show_records),
+        log.map_or("-".to_owned(), format_records),
     ]
 }
 
 /// The longer a run, the less the hundredths matter.
-fn show_at(seconds: f64) -> String {
+fn format_time(seconds: f64) -> String {
     match seconds {
         ..100.0 => format!("{seconds:.2}"),
         _ => format!("{seconds:.1}"),
@@ -188,43 +197,45 @@ fn show_at(seconds: f64) -> String {
 }
 
 /// In six characters at most.
-fn show_records(records: u64) -> String {
+fn format_records(records: u64) -> String {
     match records {
         ..1_000_000 => records.to_string(),
         _ => format!("{:.1}M", records as f64 / 1e6),
     }
 }
 
-fn figures_row(figures: &Figures) -> Vec<String> {
-    let mut cells = vec![figures.kind.to_owned(), figures.kills.to_string()];
-    let of = |spread: &Option<Spread>, pick: fn(&Spread) -> f64| ms(spread.as_ref().map(pick));
-    cells.push(of(&figures.back, |spread| spread.p50_ms));
-    cells.push(of(&figures.back, |spread| spread.p99_ms));
-    cells.push(of(&figures.back, |spread| spread.max_ms));
-    for spread in [&figures.any_commit, &figures.own_commit] {
-        cells.push(of(spread, |spread| spread.p50_ms));
-        cells.push(of(spread, |spread| spread.max_ms));
+fn summary_row(summary: &KindSummary) -> Vec<String> {
+    let mut cells = vec![summary.kind.to_owned(), summary.count.to_string()];
+    let of = |times: &Option<TimePercentiles>, pick: fn(&TimePercentiles) -> f64| {
+        format_ms(times.as_ref().map(pick))
+    };
+    cells.push(of(&summary.ready, |times| times.p50_ms));
+    cells.push(of(&summary.ready, |times| times.p99_ms));
+    cells.push(of(&summary.ready, |times| times.max_ms));
+    for times in [&summary.any_commit, &summary.own_commit] {
+        cells.push(of(times, |times| times.p50_ms));
+        cells.push(of(times, |times| times.max_ms));
     }
     cells
 }
 
 impl fmt::Display for ChaosReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.head())?;
-        if self.kills.is_empty() {
+        f.write_str(&self.heading())?;
+        if self.faults.is_empty() {
             return Ok(());
         }
         let shown = self.shown();
-        if shown.len() < self.kills.len() {
+        if shown.len() < self.faults.len() {
             write!(f, "\nthe {} that took the longest:", shown.len())?;
         }
-        let head = "at s|kill|who|pid|was|back|any|own|term|log";
-        for line in table::lines(head, shown.into_iter().map(row)) {
+        let header = "at s|kill|who|pid|was|back|any|own|term|log";
+        for line in table::format(header, shown.into_iter().map(row)) {
             write!(f, "\n{line}")?;
         }
         write!(f, "\n{LEGEND}\n")?;
-        let head = "hit|kills|back p50|p99|max|any p50|max|own p50|max";
-        for line in table::lines(head, self.by_kind.iter().map(figures_row)) {
+        let header = "hit|kills|back p50|p99|max|any p50|max|own p50|max";
+        for line in table::format(header, self.by_kind.iter().map(summary_row)) {
             write!(f, "\n{line}")?;
         }
         Ok(())
@@ -238,51 +249,54 @@ mod tests {
     use super::*;
 
     fn report(count: usize) -> ChaosReport {
-        let kill = |number: usize| {
-            let who = match number % 4 {
-                0 => Who::Server(0),
-                station => Who::Station(station as u32),
+        let fault = |number: usize| {
+            let member = match number % 4 {
+                0 => MemberId::Server(0),
+                station => MemberId::Station(station as u32),
             };
-            let (kind, doing) = (StrikeKind::Again, Doing::Recovering);
+            let (kind, state) = (FaultKind::Repeated, MemberState::Recovering);
             let at_s = number as f64;
-            let mut kill = Kill::new(Instant::now(), at_s, (who, 4_194_303), kind, doing, 9);
-            kill.back_after_ms = Some(1000.0 + at_s);
-            kill.any_commit_after_ms = Some(99.94);
-            (kill.term_after, kill.records_replayed) = (Some(10), Some(999_999));
-            kill
+            let mut fault =
+                FaultRecord::new(Instant::now(), at_s, (member, 4_194_303), kind, state, 9);
+            fault.ready_after_ms = Some(1000.0 + at_s);
+            fault.any_commit_after_ms = Some(99.94);
+            (fault.term_after, fault.records_replayed) = (Some(10), Some(999_999));
+            fault
         };
-        let kills: Vec<_> = (0..count).map(kill).collect();
+        let faults: Vec<_> = (0..count).map(fault).collect();
         ChaosReport {
             seed: 999_999,
-            wished_s: 30.0,
-            every_s: 0.25,
+            duration_s: 30.0,
+            interval_s: 0.25,
             ended_early: true,
             rollbacks: 0,
-            by_kind: vec![Figures::of(
+            by_kind: vec![KindSummary::new(
                 "while recovering",
-                &kills.iter().collect::<Vec<_>>(),
+                &faults.iter().collect::<Vec<_>>(),
             )],
-            kills,
+            faults,
         }
     }
 
     #[test]
-    fn a_report_is_readable_at_80_columns() {
-        for count in [0, 1, SHOWN_MAX, 90] {
+    fn report_fits_in_80_columns() {
+        for count in [0, 1, MAX_FAULTS_SHOWN, 90] {
             let text = report(count).to_string();
             for line in text.lines() {
                 assert!(line.chars().count() <= 80, "{line}");
             }
             let shown = text.matches("recovers").count();
-            assert_eq!(shown, count.min(SHOWN_MAX), "{text}");
+            assert_eq!(shown, count.min(MAX_FAULTS_SHOWN), "{text}");
         }
     }
 
     #[test]
-    fn of_many_kills_those_are_shown_that_took_the_longest() {
-        let report = report(SHOWN_MAX + 7);
-        let shown: Vec<_> = report.shown().iter().map(|kill| kill.at_s).collect();
-        let expected: Vec<_> = (7..SHOWN_MAX + 7).map(|number| number as f64).collect();
+    fn long_report_shows_only_the_slowest_recoveries() {
+        let report = report(MAX_FAULTS_SHOWN + 7);
+        let shown: Vec<_> = report.shown().iter().map(|fault| fault.at_s).collect();
+        let expected: Vec<_> = (7..MAX_FAULTS_SHOWN + 7)
+            .map(|number| number as f64)
+            .collect();
         assert_eq!(shown, expected);
     }
 }

@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 /// A longer gap between two readings means that the process was not running.
-const STEP_MAX: Duration = Duration::from_millis(500);
+const MAX_GAP: Duration = Duration::from_millis(500);
 
 /// Measures the time for which this process has been running. It must be read at least every
-/// [`STEP_MAX`].
+/// [`MAX_GAP`].
 #[derive(Debug)]
 pub(super) struct ActiveClock {
     read_at: Instant,
@@ -24,7 +24,7 @@ impl ActiveClock {
     /// Active time since the clock was created.
     pub(super) fn now(&mut self) -> Duration {
         let previous = std::mem::replace(&mut self.read_at, Instant::now());
-        self.elapsed += STEP_MAX.min(self.read_at - previous);
+        self.elapsed += MAX_GAP.min(self.read_at - previous);
         self.elapsed
     }
 }

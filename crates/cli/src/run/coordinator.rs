@@ -12,9 +12,9 @@ use crate::join::{is_leader_unreachable, is_lost_session, is_shutdown, join};
 use crate::output;
 
 /// It looks this often how far the program is.
-const LOOK_PERIOD: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// So many lives it has at most; each ends with a session that was lost.
-const LIVES_MAX: u32 = 100;
+const MAX_SESSIONS: u32 = 100;
 
 /// What the thread needs.
 pub(super) struct Coordinator {
@@ -32,75 +32,75 @@ impl Coordinator {
         std::thread::Builder::new()
             .name("plurix-coordinator".to_owned())
             .spawn(move || {
-                let worked = catch_unwind(AssertUnwindSafe(|| self.work()));
-                let result = worked.unwrap_or_else(|_| {
+                let outcome = catch_unwind(AssertUnwindSafe(|| self.run_with_retries()));
+                let result = outcome.unwrap_or_else(|_| {
                     Err(AppError::Input(
                         "the program panicked; this is a bug".to_owned(),
                     ))
                 });
-                self.tell(CoordinatorEvent::Finished(result));
+                self.send(CoordinatorEvent::Finished(result));
             })
             .map(drop)
     }
 
     /// Goes on after a lost session: what was done is in the heap, and each step can be repeated.
-    fn work(&mut self) -> Result<Report, AppError> {
-        for _ in 1..LIVES_MAX {
-            match self.live() {
+    fn run_with_retries(&mut self) -> Result<Report, AppError> {
+        for _ in 1..MAX_SESSIONS {
+            match self.run_session() {
                 Err(AppError::Heap(error)) if is_lost_session(&error) || is_shutdown(&error) => {}
                 // The job is healthy, and giving up would stop it. The supervisor reports the wait.
                 Err(AppError::Heap(error)) if is_leader_unreachable(&error) => {}
                 result => return result,
             }
         }
-        self.live()
+        self.run_session()
     }
 
     /// One membership; it is over when this returns.
-    fn live(&mut self) -> Result<Report, AppError> {
+    fn run_session(&mut self) -> Result<Report, AppError> {
         let mut station = join(&self.address, &self.options, |_| {})?;
-        self.tell(CoordinatorEvent::Joined(station.interrupt_handle()));
+        self.send(CoordinatorEvent::Joined(station.interrupt_handle()));
         plurix_apps::register_all(&mut station);
         station.latest()?;
         let root = self.app.root();
         let has_run = station.roots()?.iter().any(|found| found.name == root);
         // After a lost session the heap holds the run that this process has started.
-        let mut announces = has_run && !self.has_joined;
+        let mut is_resuming = has_run && !self.has_joined;
         self.has_joined = true;
         self.app.setup(&mut station)?;
-        if announces {
-            output::note(
+        if is_resuming {
+            output::eprint_line(
                 "resuming the run that is stored in the heap; use a new --dir to start over",
             );
         }
-        self.tell(CoordinatorEvent::SetUp(station.snapshot().0));
+        self.send(CoordinatorEvent::SetUp(station.snapshot().0));
         loop {
             let progress = self.app.progress(&mut station)?;
             let commit = station.snapshot().0;
-            self.tell(CoordinatorEvent::Progress { progress, commit });
-            if std::mem::take(&mut announces) && progress.is_finished() {
-                output::note("that run had already finished: this is its stored result");
+            self.send(CoordinatorEvent::Progress { progress, commit });
+            if std::mem::take(&mut is_resuming) && progress.is_finished() {
+                output::eprint_line("that run had already finished: this is its stored result");
             }
             if progress.is_finished() {
                 break;
             }
             // News alone would wake it for every commit, at the workers' cost.
-            std::thread::sleep(LOOK_PERIOD);
+            std::thread::sleep(POLL_INTERVAL);
         }
-        self.tell(CoordinatorEvent::Worked);
-        self.ask_status();
+        self.send(CoordinatorEvent::WorkDone);
+        self.report_status();
         station.latest()?;
         self.app.finish(&mut station)
     }
 
-    fn ask_status(&self) {
+    fn report_status(&self) {
         // A leader that is away just now is asked again later.
         if let Ok(status) = plurix::status(&self.address, &self.options.credentials) {
-            self.tell(CoordinatorEvent::Status(Box::new(status)));
+            self.send(CoordinatorEvent::Status(Box::new(status)));
         }
     }
 
-    fn tell(&self, event: CoordinatorEvent) {
+    fn send(&self, event: CoordinatorEvent) {
         // Without a supervisor there is nobody to tell.
         let _ = self.events.send(Event::Coordinator(event));
     }

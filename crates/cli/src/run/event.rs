@@ -5,21 +5,21 @@ use std::time::Instant;
 use plurix::{Interrupt, Status};
 use plurix_apps::{AppError, Progress, Report};
 
-use super::plan::Who;
+use super::kill_spec::MemberId;
 
 #[derive(Debug)]
 pub(super) enum Event {
     /// Of one life of a process. What comes from an earlier life than the present one is stale.
     Process {
-        who: Who,
-        life: u32,
+        member: MemberId,
+        attempt: u32,
         at: Instant,
-        what: ProcessEvent,
+        event: ProcessEvent,
     },
     Coordinator(CoordinatorEvent),
     /// The leader was asked how it stands, and has answered.
     Probe {
-        asked: Instant,
+        requested_at: Instant,
         at: Instant,
         status: Box<Status>,
     },
@@ -34,7 +34,7 @@ pub(super) enum ProcessEvent {
     /// It wrote a line.
     Line(String),
     /// It has closed its output, which it does by ending.
-    Ended,
+    Exited,
 }
 
 #[derive(Debug)]
@@ -48,7 +48,7 @@ pub(super) enum CoordinatorEvent {
     /// How the leader stands.
     Status(Box<Status>),
     /// All units are done; the result is being checked.
-    Worked,
+    WorkDone,
     /// The end.
     Finished(Result<Report, AppError>),
 }

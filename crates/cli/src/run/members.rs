@@ -8,27 +8,27 @@ use plurix::net::Address;
 use serde_json::{Map, Value};
 
 use super::event::ProcessEvent;
-use super::plan::Who;
+use super::kill_spec::MemberId;
 use super::process::Process;
 use super::slot::Exited;
+use super::stats::Failure;
 use super::supervisor::Supervisor;
-use super::tally::Death;
 use crate::member_events::{MemberEvent, MemberLine};
 use crate::ready::Ready;
-use crate::units::show_duration;
+use crate::units::format_duration;
 
 impl Supervisor {
-    /// Starts a process for `who`.
-    pub(super) fn launch(&mut self, who: Who) -> anyhow::Result<()> {
-        let arguments = self.arguments(who)?;
-        let slot = self.slots.entry(who).or_default();
-        let process = slot.start(who, &self.program, &arguments, &self.events)?;
+    /// Starts a process for `member`.
+    pub(super) fn launch(&mut self, member: MemberId) -> anyhow::Result<()> {
+        let arguments = self.arguments(member)?;
+        let slot = self.slots.entry(member).or_default();
+        let process = slot.start(member, &self.program, &arguments, &self.events)?;
         let (pid, started) = (process.pid(), process.started);
-        if slot.lives == 1 {
-            self.record.started(who, pid, started);
+        if slot.start_count == 1 {
+            self.recorder.started(member, pid, started);
         }
-        if let Some(after) = slot.again_after.take() {
-            self.successors.push((started + after, who));
+        if let Some(after) = slot.kill_next_after.take() {
+            self.repeat_kills.push((started + after, member));
         }
         Ok(())
     }
@@ -37,225 +37,229 @@ impl Supervisor {
     pub(super) fn restart_due(&mut self) -> anyhow::Result<()> {
         let now = Instant::now();
         let due = self.slots.iter().filter(|(_, it)| it.is_restart_due(now));
-        let due: Vec<_> = due.map(|(who, _)| *who).collect();
-        due.into_iter().try_for_each(|who| self.launch(who))
+        let due: Vec<_> = due.map(|(member, _)| *member).collect();
+        due.into_iter().try_for_each(|member| self.launch(member))
     }
 
-    fn arguments(&self, who: Who) -> anyhow::Result<Vec<OsString>> {
+    fn arguments(&self, member: MemberId) -> anyhow::Result<Vec<OsString>> {
         let mut arguments: Vec<OsString> = Vec::new();
-        let passed_on = &self.options.passed_on;
-        match who {
-            Who::Server(number) => {
+        let forwarded = &self.options.passed_on;
+        match member {
+            MemberId::Server(number) => {
                 arguments.extend(["page-server".into(), "--json".into(), "--dir".into()]);
-                arguments.push(self.place.dir(number).into());
+                arguments.push(self.run_dir.dir(number).into());
                 // A port that was left to the system stays the same for the successor.
                 let listen = match &self.server {
                     Some(_) if number == 0 => self.join_address()?,
-                    _ => self.place.address(number),
+                    _ => self.run_dir.address(number),
                 };
-                let peers = self.place.addresses();
+                let peers = self.run_dir.addresses();
                 arguments.extend(peers.map(|peers| format!("--peers={peers}").into()));
                 arguments.push(format!("--listen={listen}").into());
-                arguments.extend_from_slice(&passed_on.settings);
-                arguments.extend(self.options.images.passed_on(number));
+                arguments.extend_from_slice(&forwarded.settings);
+                arguments.extend(self.options.images.forwarded_args(number));
                 // Its successors go on from where it was.
                 if self.server.is_none() {
-                    arguments.extend_from_slice(&passed_on.restore);
+                    arguments.extend_from_slice(&forwarded.restore);
                 }
             }
-            Who::Station(number) => {
+            MemberId::Station(number) => {
                 arguments.extend(["station".into(), "--json".into()]);
                 arguments.push(format!("--station={number}").into());
                 let cache = self.options.station_cache_bytes;
                 arguments.extend(cache.map(|bytes| format!("--cache-bytes={bytes}").into()));
                 arguments.push(format!("--join={}", self.join_address()?).into());
-                arguments.extend_from_slice(&passed_on.protection);
+                arguments.extend_from_slice(&forwarded.security);
             }
         }
-        arguments.extend_from_slice(&passed_on.logging);
+        arguments.extend_from_slice(&forwarded.logging);
         Ok(arguments)
     }
 
     /// Where the page server listens indeed.
     pub(super) fn join_address(&self) -> anyhow::Result<Address> {
-        if let Some(several) = self.place.addresses() {
-            return Ok(several);
+        if let Some(peers) = self.run_dir.addresses() {
+            return Ok(peers);
         }
         let addresses = self.server.iter().flat_map(|server| &server.addresses);
         // Beside a TCP port it may have made a Unix socket, which it names first.
-        let wanted = addresses
+        let address = addresses
             .last()
             .ok_or_else(|| anyhow!("the page server listens nowhere"))?;
-        Ok(wanted.parse()?)
+        Ok(address.parse()?)
     }
 
-    pub(super) fn process_event(
+    pub(super) fn handle_process_event(
         &mut self,
-        who: Who,
-        life: u32,
+        member: MemberId,
+        attempt: u32,
         at: Instant,
-        what: ProcessEvent,
+        event: ProcessEvent,
     ) -> anyhow::Result<()> {
-        if !self.slots.entry(who).or_default().runs(life) {
+        if !self.slots.entry(member).or_default().is_current(attempt) {
             return Ok(());
         }
-        match what {
-            ProcessEvent::Ended => self.died(who, at)?,
-            ProcessEvent::Line(line) => self.member_line(who, at, line),
+        match event {
+            ProcessEvent::Exited => self.handle_exit(member, at)?,
+            ProcessEvent::Line(line) => self.handle_line(member, at, line),
         }
         Ok(())
     }
 
     /// Handles a line of a member's output.
-    pub(super) fn member_line(&mut self, who: Who, at: Instant, line: String) {
+    pub(super) fn handle_line(&mut self, member: MemberId, at: Instant, line: String) {
         match serde_json::from_str(&line) {
-            Ok(MemberLine::Ready(ready)) => self.ready(who, at, ready),
+            Ok(MemberLine::Ready(ready)) => self.handle_ready(member, at, ready),
             Ok(MemberLine::Event(event)) => {
-                self.record.told(who, &event);
-                if event.begins_to_lead() {
-                    self.leader = Some(who);
+                self.recorder.on_event(member, &event);
+                if event.is_leadership_start() {
+                    self.leader = Some(member);
                 }
-                self.tally.checkpoints.told(&event);
+                self.stats.checkpoints.on_event(&event);
                 if let MemberEvent::Notice { text, .. } = event {
-                    self.said(who, text);
+                    self.show_message(member, text);
                 }
             }
             Err(_) => match serde_json::from_str::<Map<String, Value>>(&line) {
-                Ok(logged) => self.view.logged(who, logged),
-                Err(_) => self.said(who, line),
+                Ok(logged) => self.view.forward_log(member, logged),
+                Err(_) => self.show_message(member, line),
             },
         }
     }
 
     /// A process has said something that is for people.
-    fn said(&mut self, who: Who, text: String) {
+    fn show_message(&mut self, member: MemberId, text: String) {
         if text.starts_with("warning: ") || text.contains(" WARN ") {
-            self.view.announce(format_args!("{who}: {text}"));
+            self.view.announce(format_args!("{member}: {text}"));
         } else {
-            self.view.line(format_args!("{who}: {text}"));
+            self.view.info(format_args!("{member}: {text}"));
         }
-        self.slots.entry(who).or_default().last_line = text;
+        self.slots.entry(member).or_default().last_line = text;
     }
 
     /// A process has ended: records it and starts its successor, unless others take its work over.
-    fn died(&mut self, who: Who, at: Instant) -> anyhow::Result<()> {
-        let slot = self.slots.entry(who).or_default();
-        let Some(Exited { pid, cause, reason }) = slot.exited(who, at)? else {
+    fn handle_exit(&mut self, member: MemberId, at: Instant) -> anyhow::Result<()> {
+        let slot = self.slots.entry(member).or_default();
+        let Some(Exited { pid, cause, reason }) = slot.exited(member, at)? else {
             return Ok(());
         };
-        if who.is_server() && self.server.is_none() {
+        if member.is_server() && self.server.is_none() {
             bail!("{reason}");
         }
-        self.record.died(who, pid, &cause, slot.is_killed, at);
-        self.count_death(who, at, &cause);
-        self.lose_disk(who);
-        if self.options.spread && !who.is_server() && self.has_station() {
-            self.slots.entry(who).or_default().restart_at = None;
+        self.recorder
+            .failed(member, pid, &cause, slot.is_killed, at);
+        self.record_failure(member, at, &cause);
+        self.inject_disk_loss(member);
+        if self.options.spread && !member.is_server() && self.has_station() {
+            self.slots.entry(member).or_default().restart_at = None;
         }
         self.restart_due()
     }
 
     /// Announces the death of a member, and adds it to the summary.
-    pub(super) fn count_death(&mut self, who: Who, at: Instant, cause: &str) {
+    pub(super) fn record_failure(&mut self, member: MemberId, at: Instant, cause: &str) {
         let since = self.since_set_up(at);
-        let slot = self.slots.entry(who).or_default();
+        let slot = self.slots.entry(member).or_default();
         // One that died again before it was back is still away since the first time.
-        if slot.death.is_none() {
-            slot.death = Some((at, self.tally.deaths.len()));
-            self.tally.deaths.push(Death {
-                who,
+        if slot.failure.is_none() {
+            slot.failure = Some((at, self.stats.failures.len()));
+            self.stats.failures.push(Failure {
+                member,
                 at_s: since.map(|since| since.as_secs_f64()),
                 cause: cause.to_owned(),
-                back_after_ms: None,
+                ready_after_ms: None,
                 incarnation: None,
             });
         }
         let when = since.map_or("before the program was set up".to_owned(), |since| {
             format!("at {:.2} s", since.as_secs_f64())
         });
-        self.view.line(format_args!("{who} died ({cause}) {when}"));
+        self.view
+            .info(format_args!("{member} died ({cause}) {when}"));
     }
 
     /// Whether some station has a process.
     fn has_station(&self) -> bool {
         let mut slots = self.slots.iter();
-        slots.any(|(who, slot)| !who.is_server() && slot.process.is_some())
+        slots.any(|(member, slot)| !member.is_server() && slot.process.is_some())
     }
 
     /// In chaos one of several page servers loses its disk as well, once.
-    fn lose_disk(&mut self, who: Who) {
-        let (Who::Server(number @ 1..), Some(_)) = (who, &self.chaos) else {
+    fn inject_disk_loss(&mut self, member: MemberId) {
+        let (MemberId::Server(number @ 1..), Some(_)) = (member, &self.chaos) else {
             return;
         };
-        let servers = self.slots.iter().filter(|(who, _)| who.is_server());
-        let are_others_there =
+        let servers = self.slots.iter().filter(|(member, _)| member.is_server());
+        let are_others_ready =
             servers.filter(|(_, slot)| slot.is_ready()).count() as u32 >= self.options.page_servers;
-        if self.has_lost_disk || !are_others_there {
+        if self.has_lost_disk || !are_others_ready {
             return;
         }
-        let dir = self.place.dir(number);
+        let dir = self.run_dir.dir(number);
         match std::fs::remove_dir_all(&dir) {
             Ok(()) => {
                 self.has_lost_disk = true;
                 let dir = dir.display();
-                self.view
-                    .line(format_args!("{who} has lost its disk, too: {dir} is gone"));
+                self.view.info(format_args!(
+                    "{member} has lost its disk, too: {dir} is gone"
+                ));
             }
             Err(error) => self
                 .view
-                .line(format_args!("{who} keeps its disk: {error}")),
+                .info(format_args!("{member} keeps its disk: {error}")),
         }
     }
 
     /// A process says that it is ready.
-    fn ready(&mut self, who: Who, at: Instant, ready: Ready) {
-        let (incarnation, told) = match &ready {
+    fn handle_ready(&mut self, member: MemberId, at: Instant, handle_ready: Ready) {
+        let (incarnation, detail) = match &handle_ready {
             Ready::PageServer(server) => {
                 let (term, records) = (server.term, server.records);
-                let replay = show_duration(server.replay());
+                let replay = format_duration(server.replay_time());
                 let from = match server.checkpoint {
                     Some(id) => format!("from checkpoint {id}, "),
                     None => String::new(),
                 };
-                let told = format!("in term {term}: {from}{records} records replayed in {replay}");
-                for passed in &server.passed_over {
-                    self.view.line(format_args!("{who}: warning: {passed}"));
+                let detail =
+                    format!("in term {term}: {from}{records} records replayed in {replay}");
+                for skipped in &server.skipped {
+                    self.view.info(format_args!("{member}: warning: {skipped}"));
                 }
-                (None, told)
+                (None, detail)
             }
             Ready::Station(station) => {
                 let incarnation = station.incarnation;
                 (Some(incarnation), format!("as incarnation i{incarnation}"))
             }
         };
-        let slot = self.slots.entry(who).or_default();
+        let slot = self.slots.entry(member).or_default();
         slot.ready_at = Some(at);
-        let death = slot.death.take();
+        let failure = slot.failure.take();
         let pid = slot.process.as_ref().map(Process::pid);
-        self.record.ready(who, pid, &ready, at);
-        if let Some((died, index)) = death {
-            let after = at.duration_since(died);
-            let death = &mut self.tally.deaths[index];
-            death.back_after_ms = Some(after.as_secs_f64() * 1e3);
-            death.incarnation = incarnation;
-            let after = show_duration(after);
+        self.recorder.ready(member, pid, &handle_ready, at);
+        if let Some((failed_at, index)) = failure {
+            let after = at.duration_since(failed_at);
+            let failure = &mut self.stats.failures[index];
+            failure.ready_after_ms = Some(after.as_secs_f64() * 1e3);
+            failure.incarnation = incarnation;
+            let after = format_duration(after);
             self.view
-                .line(format_args!("{who} is back after {after} {told}"));
+                .info(format_args!("{member} is back after {after} {detail}"));
         }
-        let term = match &ready {
+        let term = match &handle_ready {
             Ready::PageServer(server) => server.term,
             Ready::Station(_) => self.server.as_ref().map_or(0, |server| server.term),
         };
-        self.kills.back(who, at, &ready, term);
-        if let Ready::PageServer(server) = ready {
-            self.tally.cluster.clone_from(&server.cluster);
-            if server.leads {
-                self.leader = Some(who);
+        self.faults.on_ready(member, at, &handle_ready, term);
+        if let Ready::PageServer(server) = handle_ready {
+            self.stats.cluster.clone_from(&server.cluster);
+            if server.is_leader {
+                self.leader = Some(member);
             }
             let slots = self.slots.iter();
-            let servers = slots.filter(|(who, slot)| who.is_server() && slot.is_ready());
+            let servers = slots.filter(|(member, slot)| member.is_server() && slot.is_ready());
             if self.server.is_none() {
-                self.view.line(&server);
+                self.view.info(&server);
                 if servers.count() < self.options.page_servers as usize {
                     return;
                 }

@@ -14,26 +14,26 @@
 
 mod chaos;
 mod chaos_report;
-mod checkpoints;
+mod checkpoint_stats;
 mod clock;
 mod coordinator;
-mod ending;
 mod event;
+mod fault_injection;
 pub(crate) mod hosts;
-mod kills;
+mod kill_spec;
 mod members;
-mod place;
-mod plan;
-mod probe;
 mod process;
 mod progress;
-mod record;
+mod recovery_times;
+mod run_dir;
 mod slot;
 mod stall;
-mod striking;
+mod stats;
+mod status_probe;
 mod summary;
 mod supervisor;
-mod tally;
+mod teardown;
+mod timeline_recorder;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -43,20 +43,20 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args};
 use plurix::net::Address;
 use plurix_apps::AppCommand;
-use plurix_apps::team::Places;
+use plurix_apps::team::Placement;
 
-use crate::arguments::given;
-use crate::contact::Protection;
-use crate::images::ImagesOptions;
-use crate::logging::Logging;
-use crate::restore_point::Restore;
+use crate::arguments::explicit_args;
+use crate::backup::BackupArgs;
+use crate::connect_args::SecurityArgs;
+use crate::logging::LogArgs;
+use crate::restore_point::RestoreArgs;
 use crate::server_settings::ServerSettings;
 use crate::timeline::TimelineFile;
 use crate::units::{parse_bytes, parse_duration};
-use crate::{Exit, Usage, output};
-use chaos::{AFTERMATH, ChaosOptions};
+use crate::{Exit, UsageError, output};
+use chaos::{ChaosOptions, RECOVERY_TAIL};
 use hosts::{HostOptions, Hosts};
-use plan::{Kill, Victim, Who};
+use kill_spec::{KillSpec, MemberId, Victim};
 use supervisor::{Outcome, Supervisor};
 
 const EXAMPLES: &str = "\
@@ -93,7 +93,7 @@ pub(crate) struct Options {
     #[command(subcommand)]
     pub(crate) app: AppCommand,
     #[arg(skip)]
-    pub(crate) passed_on: PassedOn,
+    pub(crate) passed_on: ForwardedArgs,
     /// How many stations work. With several hosts, the default is one per host.
     #[arg(
         long, global = true, value_name = "N", default_value_t = 2,
@@ -110,7 +110,7 @@ pub(crate) struct Options {
     /// Kill this station, `server`, or of several page servers `leader` or `server2`, so long after the program
     /// was set up; may be given several times.
     #[arg(long, global = true, value_name = "STATION@TIME")]
-    pub(crate) kill: Vec<Kill>,
+    pub(crate) kill: Vec<KillSpec>,
     /// Replace no station that dies: the others take its work over. One is left at least.
     #[arg(long, global = true)]
     pub(crate) spread: bool,
@@ -129,11 +129,11 @@ pub(crate) struct Options {
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
     timeout: Option<Duration>,
     #[command(flatten)]
-    restore: Restore,
+    restore: RestoreArgs,
     #[command(flatten)]
     chaos: ChaosOptions,
     #[command(flatten)]
-    pub(crate) images: ImagesOptions,
+    pub(crate) images: BackupArgs,
     /// Write what happened when to this file, also if the run fails or is interrupted: a page
     /// (.html), a picture (.svg), or a trace for ui.perfetto.dev and chrome://tracing (.json).
     #[arg(long, global = true, value_name = "FILE")]
@@ -152,9 +152,9 @@ pub(crate) struct Options {
 
 /// Options that members take as the run did.
 #[derive(Debug, Default)]
-pub(crate) struct PassedOn {
+pub(crate) struct ForwardedArgs {
     pub(crate) settings: Vec<OsString>,
-    pub(crate) protection: Vec<OsString>,
+    pub(crate) security: Vec<OsString>,
     pub(crate) restore: Vec<OsString>,
     pub(crate) logging: Vec<OsString>,
     /// Whether `--stations` was given. Its default depends on the hosts.
@@ -163,24 +163,24 @@ pub(crate) struct PassedOn {
     has_page_servers: bool,
 }
 
-impl PassedOn {
-    pub(crate) fn of(matches: &ArgMatches) -> Self {
+impl ForwardedArgs {
+    pub(crate) fn from_matches(matches: &ArgMatches) -> Self {
         let is_given = |id| matches.value_source(id) != Some(ValueSource::DefaultValue);
         Self {
             has_stations: is_given("stations"),
             has_page_servers: is_given("page_servers"),
-            settings: given::<ServerSettings>(matches),
-            protection: given::<Protection>(matches),
-            restore: given::<Restore>(matches),
-            logging: given::<Logging>(matches),
+            settings: explicit_args::<ServerSettings>(matches),
+            security: explicit_args::<SecurityArgs>(matches),
+            restore: explicit_args::<RestoreArgs>(matches),
+            logging: explicit_args::<LogArgs>(matches),
         }
     }
 
     /// Has page servers take checkpoints no more often than by default.
-    fn take_checkpoints_by_default(&mut self, settings: &ServerSettings) {
-        if settings.is_hasty() {
-            let is_every = |option: &OsString| option.to_string_lossy().starts_with("--every=");
-            self.settings.retain(|option| !is_every(option));
+    fn drop_short_checkpoint_interval(&mut self, settings: &ServerSettings) {
+        if settings.has_short_interval() {
+            let is_interval = |option: &OsString| option.to_string_lossy().starts_with("--every=");
+            self.settings.retain(|option| !is_interval(option));
         }
     }
 }
@@ -189,17 +189,19 @@ pub(crate) fn run(mut options: Options) -> anyhow::Result<Exit> {
     let hosts = Hosts::resolve(&mut options)?;
     check_servers(&options)?;
     options.restore.check(options.dir.as_deref())?;
-    let chaos = options.chaos.plan(options.stations, options.page_servers)?;
-    if let Some(time) = options.chaos.time() {
-        options.app.work_for(time + AFTERMATH);
+    let chaos = options
+        .chaos
+        .schedule(options.stations, options.page_servers)?;
+    if let Some(time) = options.chaos.duration() {
+        options.app.set_default_duration(time + RECOVERY_TAIL);
     }
-    let places = Places {
+    let placement = Placement {
         stations: options.stations,
-        lines: match options.app.is_for_teams() {
-            true => options.settings.line_options()?,
+        checkpoints: match options.app.uses_team() {
+            true => options.settings.team_checkpoint_policy()?,
             false => None,
         },
-        spread: options.spread,
+        shrink_on_failure: options.spread,
     };
     let json = options.json;
     if let AppCommand::Program(program) = &mut options.app {
@@ -207,25 +209,25 @@ pub(crate) fn run(mut options: Options) -> anyhow::Result<Exit> {
         // Its heap changes by recovery lines alone, which are in the log at once.
         options
             .passed_on
-            .take_checkpoints_by_default(&options.settings);
+            .drop_short_checkpoint_interval(&options.settings);
     }
-    let app = options.app.clone().into_app(places)?;
+    let app = options.app.clone().into_app(placement)?;
     let outcome = Supervisor::start(options, chaos, hosts)?.supervise(app)?;
     match outcome {
         Outcome::Interrupted => Ok(Exit::Interrupted),
         Outcome::Finished(summary) => {
             if json {
-                output::line(serde_json::to_string_pretty(&summary)?);
+                output::print_line(serde_json::to_string_pretty(&summary)?);
             } else {
                 // Standard output may hold what the program has computed.
-                output::note(&summary);
+                output::eprint_line(&summary);
             }
             Ok(if let Some(code) = summary.exit_code {
                 Exit::Code(code as u8)
             } else if summary.verified != Some(false) {
                 Exit::Done
             } else {
-                output::note("error: the program's own check of its result failed");
+                output::eprint_line("error: the program's own check of its result failed");
                 Exit::Failed
             })
         }
@@ -233,17 +235,17 @@ pub(crate) fn run(mut options: Options) -> anyhow::Result<Exit> {
 }
 
 /// Whether there is everybody who is to be killed, and what is asked of several page servers can be had.
-fn check_servers(options: &Options) -> Result<(), Usage> {
+fn check_servers(options: &Options) -> Result<(), UsageError> {
     let (stations, servers) = (options.stations, options.page_servers);
     for kill in &options.kill {
-        let there_are = match kill.who {
-            Victim::Who(Who::Station(number)) if !(1..=stations).contains(&number) => {
+        let available = match kill.target {
+            Victim::Member(MemberId::Station(number)) if !(1..=stations).contains(&number) => {
                 format!("stations 1 to {stations}")
             }
-            Victim::Who(Who::Server(0)) if servers > 1 => {
+            Victim::Member(MemberId::Server(0)) if servers > 1 => {
                 format!("{servers} page servers; say leader, or server1 to server{servers}")
             }
-            Victim::Who(Who::Server(number))
+            Victim::Member(MemberId::Server(number))
                 if number > 0 && (servers == 1 || number > servers) =>
             {
                 match servers {
@@ -253,12 +255,12 @@ fn check_servers(options: &Options) -> Result<(), Usage> {
             }
             _ => continue,
         };
-        return Err(Usage(format!("--kill {kill}: there are {there_are}")));
+        return Err(UsageError(format!("--kill {kill}: there are {available}")));
     }
     if servers > 1 && options.listen.is_some() {
         let text =
             "--listen is for one page server; start several by hand to have them on other machines";
-        return Err(Usage(text.to_owned()));
+        return Err(UsageError(text.to_owned()));
     }
     options.settings.check_servers(servers as usize)
 }

@@ -11,22 +11,22 @@ use std::time::Instant;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::event::{Event, ProcessEvent};
-use super::plan::Who;
+use super::kill_spec::MemberId;
 
 /// A process that was started and not waited for.
 #[derive(Debug)]
 pub(super) struct Process {
     child: Child,
-    pub(super) life: u32,
+    pub(super) attempt: u32,
     pub(super) started: Instant,
 }
 
 impl Process {
-    /// Starts `program` as the `life`-th process for `who`. Must be called by the main thread: the
+    /// Starts `program` as the `attempt`-th process for `member`. Must be called by the main thread: the
     /// kernel ends the process when the thread that started it ends.
     pub(super) fn start(
-        who: Who,
-        life: u32,
+        member: MemberId,
+        attempt: u32,
         program: &Path,
         arguments: &[OsString],
         events: Sender<Event>,
@@ -45,10 +45,10 @@ impl Process {
         let started = Instant::now();
         std::thread::Builder::new()
             .name("plurix-lines".to_owned())
-            .spawn(move || listen(who, life, reader, &events))?;
+            .spawn(move || forward_output(member, attempt, reader, &events))?;
         Ok(Self {
             child,
-            life,
+            attempt,
             started,
         })
     }
@@ -93,15 +93,15 @@ impl Process {
 }
 
 /// Passes on the lines of a process, and its end.
-fn listen(who: Who, life: u32, reader: PipeReader, events: &Sender<Event>) {
-    let tell = |what| {
+fn forward_output(member: MemberId, attempt: u32, reader: PipeReader, events: &Sender<Event>) {
+    let send = |event| {
         let at = Instant::now();
         // Without a supervisor there is nobody to tell.
         let _ = events.send(Event::Process {
-            who,
-            life,
+            member,
+            attempt,
             at,
-            what,
+            event,
         });
     };
     let mut reader = BufReader::new(reader);
@@ -111,14 +111,14 @@ fn listen(who: Who, life: u32, reader: PipeReader, events: &Sender<Event>) {
         .is_ok_and(|count| count > 0)
     {
         let text = String::from_utf8_lossy(&line).trim_end().to_owned();
-        tell(ProcessEvent::Line(text));
+        send(ProcessEvent::Line(text));
         line.clear();
     }
-    tell(ProcessEvent::Ended);
+    send(ProcessEvent::Exited);
 }
 
 /// How a process ended, in words.
-pub(super) fn cause(status: ExitStatus) -> String {
+pub(super) fn describe_exit(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(0), _) => "ended by itself".to_owned(),
         (Some(code), _) => format!("exit code {code}"),

@@ -9,11 +9,11 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use plurix_apps::Progress;
 use serde_json::{Map, Value};
 
-use super::plan::Who;
+use super::kill_spec::MemberId;
 use crate::output;
-use crate::units::{show_count, show_duration};
+use crate::units::{format_count, format_duration};
 
-const BAR: &str = "{bar:32} {pos}/{len} {prefix}, {msg}";
+const BAR_TEMPLATE: &str = "{bar:32} {pos}/{len} {prefix}, {msg}";
 const BAR_PERIOD: Duration = Duration::from_millis(100);
 const LINE_PERIOD: Duration = Duration::from_secs(1);
 /// Commits are counted over this time to tell how many there are in a second.
@@ -27,58 +27,59 @@ enum Mode {
 }
 
 #[derive(Debug)]
-pub(super) struct View {
+pub(super) struct ProgressView {
     mode: Mode,
     /// When to show again; none before the first time.
-    due: Option<Instant>,
+    next_update: Option<Instant>,
     /// Since when commits are counted, and the commit at that time.
-    counted: Option<(Instant, u64)>,
+    rate_window: Option<(Instant, u64)>,
     commits_per_second: f64,
 }
 
-impl View {
+impl ProgressView {
     pub(super) fn new(quiet: bool) -> Self {
         let mode = if quiet {
             Mode::Quiet
         } else if std::io::stderr().is_terminal() {
             let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
-            let style = ProgressStyle::with_template(BAR).expect("a constant that is well-formed");
+            let style =
+                ProgressStyle::with_template(BAR_TEMPLATE).expect("a constant that is well-formed");
             Mode::Bar(bar.with_style(style))
         } else {
             Mode::Lines
         };
         Self {
             mode,
-            due: None,
-            counted: None,
+            next_update: None,
+            rate_window: None,
             commits_per_second: 0.0,
         }
     }
 
     /// Passes on what a member logs for a program to read, which nothing but `--log` asks for.
-    pub(super) fn logged(&self, who: Who, mut line: Map<String, Value>) {
-        line.insert("member".to_owned(), who.to_string().into());
+    pub(super) fn forward_log(&self, member: MemberId, mut line: Map<String, Value>) {
+        line.insert("member".to_owned(), member.to_string().into());
         let line = Value::Object(line);
         match &self.mode {
-            Mode::Quiet | Mode::Lines => output::note(line),
-            Mode::Bar(bar) => bar.suspend(|| output::note(line)),
+            Mode::Quiet | Mode::Lines => output::eprint_line(line),
+            Mode::Bar(bar) => bar.suspend(|| output::eprint_line(line)),
         }
     }
 
     /// Says that something happened.
-    pub(super) fn line(&self, text: impl Display) {
+    pub(super) fn info(&self, text: impl Display) {
         match &self.mode {
             Mode::Quiet => {}
-            Mode::Lines => output::note(text),
-            Mode::Bar(bar) => bar.suspend(|| output::note(text)),
+            Mode::Lines => output::eprint_line(text),
+            Mode::Bar(bar) => bar.suspend(|| output::eprint_line(text)),
         }
     }
 
     /// Prints a line, even with `--quiet`.
     pub(super) fn announce(&self, text: impl Display) {
         match &self.mode {
-            Mode::Quiet => output::note(text),
-            _ => self.line(text),
+            Mode::Quiet => output::eprint_line(text),
+            _ => self.info(text),
         }
     }
 
@@ -96,22 +97,22 @@ impl View {
         since: Duration,
     ) {
         let now = Instant::now();
-        let (begin, first) = *self.counted.get_or_insert((now, commit));
-        let counted = now.duration_since(begin);
-        if counted >= RATE_PERIOD {
-            self.commits_per_second = commit.saturating_sub(first) as f64 / counted.as_secs_f64();
-            self.counted = Some((now, commit));
+        let (begin, first) = *self.rate_window.get_or_insert((now, commit));
+        let elapsed = now.duration_since(begin);
+        if elapsed >= RATE_PERIOD {
+            self.commits_per_second = commit.saturating_sub(first) as f64 / elapsed.as_secs_f64();
+            self.rate_window = Some((now, commit));
         }
         let period = match self.mode {
             Mode::Quiet => return,
             Mode::Lines => LINE_PERIOD,
             Mode::Bar(_) => BAR_PERIOD,
         };
-        if now < *self.due.get_or_insert(now + period) {
+        if now < *self.next_update.get_or_insert(now + period) {
             return;
         }
-        self.due = Some(now + period);
-        let rate = show_count(self.commits_per_second);
+        self.next_update = Some(now + period);
+        let rate = format_count(self.commits_per_second);
         let restarts = match restarts {
             0 => String::new(),
             1 => ", 1 restart".to_owned(),
@@ -121,8 +122,8 @@ impl View {
         match &self.mode {
             Mode::Quiet => {}
             Mode::Lines => {
-                let since = show_duration(since);
-                self.line(format_args!(
+                let since = format_duration(since);
+                self.info(format_args!(
                     "{since}: {done}/{total} {unit}, {rate} commits/s{restarts}"
                 ));
             }

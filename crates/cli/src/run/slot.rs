@@ -21,22 +21,22 @@ use plurix_programs::OomWatch;
 use rustix::process::Signal;
 
 use super::event::Event;
-use super::kills::Doing;
-use super::plan::Who;
-use super::process::{Process, cause};
-use crate::units::show_duration;
+use super::kill_spec::MemberId;
+use super::process::{Process, describe_exit};
+use super::recovery_times::MemberState;
+use crate::units::format_duration;
 
 /// A process that exits within this time of its start counts toward a crash loop.
-const QUICK: Duration = Duration::from_secs(2);
+const QUICK_EXIT_WINDOW: Duration = Duration::from_secs(2);
 /// Maximum number of consecutive quick exits of a process that reports an error or is never ready.
 const QUICK_FAILURES_MAX: u32 = 5;
 /// Maximum number of other consecutive quick exits. It is higher because a task that kills its
 /// station is abandoned after a few attempts, which ends the loop.
-const QUICK_DEATHS_MAX: u32 = 50;
+const QUICK_EXITS_MAX: u32 = 50;
 /// Number of OOM kills of one member at which the run stops. A process that lives for
-/// [`OOM_FORGIVEN_AFTER`] starts a new count.
+/// [`OOM_COUNT_RESET_AFTER`] starts a new count.
 const OOM_KILLS_MAX: u32 = 3;
-const OOM_FORGIVEN_AFTER: Duration = Duration::from_secs(3600);
+const OOM_COUNT_RESET_AFTER: Duration = Duration::from_secs(3600);
 /// Delay before the restart after the second quick exit. It doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(320);
@@ -48,20 +48,20 @@ const REJOIN_GRACE: Duration = Duration::from_millis(200);
 pub(super) struct Slot {
     pub(super) process: Option<Process>,
     /// Number of processes started so far.
-    pub(super) lives: u32,
+    pub(super) start_count: u32,
     /// Set if the current process was killed by fault injection.
     pub(super) is_killed: bool,
     /// Fault injection kills the next process this long after its start.
-    pub(super) again_after: Option<Duration>,
+    pub(super) kill_next_after: Option<Duration>,
     /// When the current process reported that it was ready.
     pub(super) ready_at: Option<Instant>,
     /// The last message of the current process, which usually explains its exit.
     pub(super) last_line: String,
     /// Time and tally index of the exit that the member has not yet recovered from.
-    pub(super) death: Option<(Instant, usize)>,
+    pub(super) failure: Option<(Instant, usize)>,
     /// Earliest time for the next start, while there is no process.
     pub(super) restart_at: Option<Instant>,
-    quick_deaths: u32,
+    quick_exits: u32,
     oom: OomWatch,
     oom_kills: u32,
     /// Since when the cluster has not listed this station.
@@ -87,39 +87,41 @@ impl Slot {
     }
 
     /// Whether the slot's process is the one with this start count. Other events are stale.
-    pub(super) fn runs(&self, life: u32) -> bool {
-        self.process.as_ref().is_some_and(|it| it.life == life)
+    pub(super) fn is_current(&self, attempt: u32) -> bool {
+        self.process
+            .as_ref()
+            .is_some_and(|it| it.attempt == attempt)
     }
 
-    /// What the current process of `who` is doing.
-    pub(super) fn doing(&self, who: Who, leads: bool) -> Doing {
-        match (self.is_ready(), who) {
-            (true, Who::Server(_)) if leads => Doing::Leading,
-            (true, Who::Server(_)) => Doing::Following,
-            (true, Who::Station(_)) => Doing::Working,
-            (false, _) if self.lives > 1 => Doing::Recovering,
-            (false, _) => Doing::Starting,
+    /// What the current process of `member` is doing.
+    pub(super) fn state(&self, member: MemberId, is_leader: bool) -> MemberState {
+        match (self.is_ready(), member) {
+            (true, MemberId::Server(_)) if is_leader => MemberState::Leading,
+            (true, MemberId::Server(_)) => MemberState::Following,
+            (true, MemberId::Station(_)) => MemberState::Working,
+            (false, _) if self.start_count > 1 => MemberState::Recovering,
+            (false, _) => MemberState::Starting,
         }
     }
 
     /// Starts the next process. Must be called on the main thread, see [`Process::start`].
     pub(super) fn start(
         &mut self,
-        who: Who,
+        member: MemberId,
         program: &Path,
         arguments: &[OsString],
         events: &Sender<Event>,
     ) -> anyhow::Result<&Process> {
-        self.lives += 1;
+        self.start_count += 1;
         (self.is_killed, self.is_declared_failed) = (false, false);
         (self.ready_at, self.restart_at) = (None, None);
         (self.dropped_at, self.stopped_at) = (None, None);
         self.last_line.clear();
         self.oom = OomWatch::start();
-        let process = Process::start(who, self.lives, program, arguments, events.clone());
+        let process = Process::start(member, self.start_count, program, arguments, events.clone());
         let program = program.display();
         let process =
-            process.map_err(|error| anyhow!("cannot start {program} for {who}: {error}"))?;
+            process.map_err(|error| anyhow!("cannot start {program} for {member}: {error}"))?;
         Ok(self.process.insert(process))
     }
 
@@ -127,11 +129,15 @@ impl Slot {
     ///
     /// # Errors
     /// If a restart cannot help: the process said so, or it is in a crash loop.
-    pub(super) fn exited(&mut self, who: Who, at: Instant) -> anyhow::Result<Option<Exited>> {
+    pub(super) fn exited(
+        &mut self,
+        member: MemberId,
+        at: Instant,
+    ) -> anyhow::Result<Option<Exited>> {
         let Some(process) = self.process.take() else {
             return Ok(None);
         };
-        let (lived, pid) = (at.duration_since(process.started), process.pid());
+        let (uptime, pid) = (at.duration_since(process.started), process.pid());
         let status = process.wait()?;
         let cause = if self.is_declared_failed {
             "declared failed".to_owned()
@@ -139,39 +145,39 @@ impl Slot {
             && !self.is_killed
             && let Some(cause) = self.oom.cause()
         {
-            self.oom_kills = if lived < OOM_FORGIVEN_AFTER {
+            self.oom_kills = if uptime < OOM_COUNT_RESET_AFTER {
                 self.oom_kills + 1
             } else {
                 1
             };
             if self.oom_kills >= OOM_KILLS_MAX {
                 bail!(
-                    "{who} was killed {OOM_KILLS_MAX} times ({cause}); provide more memory, or use \
+                    "{member} was killed {OOM_KILLS_MAX} times ({cause}); provide more memory, or use \
                      a smaller problem or more hosts"
                 );
             }
             cause
         } else {
-            cause(status)
+            describe_exit(status)
         };
-        let is_quick = lived < QUICK && !self.is_killed;
-        self.quick_deaths = if is_quick { self.quick_deaths + 1 } else { 0 };
+        let is_quick = uptime < QUICK_EXIT_WINDOW && !self.is_killed;
+        self.quick_exits = if is_quick { self.quick_exits + 1 } else { 0 };
         let error = self.last_line.strip_prefix("error: ");
         let last = error.unwrap_or(&self.last_line);
         let reason = if last.is_empty() { &cause } else { last }.to_owned();
-        if status.code() == Some(crate::HOPELESS.into()) {
-            bail!("{who}: {reason}");
+        if status.code() == Some(crate::EXIT_FATAL.into()) {
+            bail!("{member}: {reason}");
         }
         let limit = if !self.is_ready() || error.is_some() {
             QUICK_FAILURES_MAX
         } else {
-            QUICK_DEATHS_MAX
+            QUICK_EXITS_MAX
         };
-        let deaths = self.quick_deaths;
-        if deaths >= limit {
-            bail!("{who} died {deaths} times soon after its start; the last time: {reason}");
+        let exits = self.quick_exits;
+        if exits >= limit {
+            bail!("{member} died {exits} times soon after its start; the last time: {reason}");
         }
-        self.restart_at = Some(at + backoff(deaths));
+        self.restart_at = Some(at + backoff(exits));
         Ok(Some(Exited { pid, cause, reason }))
     }
 
@@ -191,42 +197,42 @@ impl Slot {
 }
 
 /// Delay before the restart that follows this many consecutive quick exits.
-fn backoff(quick_deaths: u32) -> Duration {
-    match quick_deaths.checked_sub(2) {
+fn backoff(quick_exits: u32) -> Duration {
+    match quick_exits.checked_sub(2) {
         Some(doublings) => BACKOFF_MAX.min(BACKOFF_MIN * (1 << doublings.min(16))),
         None => Duration::ZERO,
     }
 }
 
 /// The largest peak resident memory, in bytes, of any running page server or of any station.
-pub(super) fn peak_bytes(slots: &BTreeMap<Who, Slot>, of_servers: bool) -> u64 {
+pub(super) fn peak_bytes(slots: &BTreeMap<MemberId, Slot>, of_servers: bool) -> u64 {
     let slots = slots
         .iter()
-        .filter(|(who, _)| who.is_server() == of_servers);
+        .filter(|(member, _)| member.is_server() == of_servers);
     let peaks = slots.filter_map(|(_, slot)| slot.process.as_ref()?.peak_bytes());
     peaks.max().unwrap_or(0)
 }
 
-/// Kills the stations that are missing from `status`, which was requested at `asked`: the cluster
+/// Kills the stations that are missing from `status`, which was requested at `requested_at`: the cluster
 /// has declared them failed, and they have not rejoined. Returns a message for each.
 pub(super) fn kill_dropped(
-    slots: &mut BTreeMap<Who, Slot>,
-    asked: Instant,
+    slots: &mut BTreeMap<MemberId, Slot>,
+    requested_at: Instant,
     status: &Status,
 ) -> Vec<String> {
     let mut messages = Vec::new();
-    for (who, slot) in slots {
-        let Who::Station(number) = *who else {
+    for (member, slot) in slots {
+        let MemberId::Station(number) = *member else {
             continue;
         };
         let is_listed = status.stations.iter().any(|it| it.station == number);
-        if is_listed || slot.ready_at.is_none_or(|ready| ready > asked) {
+        if is_listed || slot.ready_at.is_none_or(|ready| ready > requested_at) {
             slot.dropped_at = None;
-        } else if asked >= *slot.dropped_at.get_or_insert(asked) + REJOIN_GRACE
+        } else if requested_at >= *slot.dropped_at.get_or_insert(requested_at) + REJOIN_GRACE
             && slot.declare_failed()
         {
             messages.push(format!(
-                "{who} was declared failed by the cluster; killing and replacing its process"
+                "{member} was declared failed by the cluster; killing and replacing its process"
             ));
         }
     }
@@ -237,7 +243,7 @@ pub(super) fn kill_dropped(
 /// for each. This covers those that the membership cannot judge: page servers, and stations that
 /// have not joined yet. `now` is the time on an [`ActiveClock`](super::clock::ActiveClock).
 pub(super) fn kill_stopped(
-    slots: &mut BTreeMap<Who, Slot>,
+    slots: &mut BTreeMap<MemberId, Slot>,
     now: Duration,
     timeout: Duration,
 ) -> Vec<String> {
@@ -260,12 +266,12 @@ pub(super) fn kill_stopped(
         slots.values_mut().for_each(|slot| slot.stopped_at = None);
     }
     let mut messages = Vec::new();
-    for (who, slot) in slots {
+    for (member, slot) in slots {
         let is_overdue = slot.stopped_at.is_some_and(|since| now - since > timeout);
-        if is_overdue && (who.is_server() || !slot.is_ready()) && slot.declare_failed() {
-            let timeout = show_duration(timeout);
+        if is_overdue && (member.is_server() || !slot.is_ready()) && slot.declare_failed() {
+            let timeout = format_duration(timeout);
             messages.push(format!(
-                "{who} has been stopped for more than {timeout}; killing and replacing its process"
+                "{member} has been stopped for more than {timeout}; killing and replacing its process"
             ));
         }
     }

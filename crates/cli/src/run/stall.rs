@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use plurix::Status;
 
-use crate::units::show_duration;
+use crate::units::format_duration;
 
 /// Time without progress before the first report. The interval doubles after each report.
 const REPORT_AFTER: Duration = Duration::from_secs(7);
@@ -14,7 +14,7 @@ const STATUS_AGE_MAX: Duration = Duration::from_secs(4);
 /// Tracks progress and the cluster's status. Times are those of an
 /// [`ActiveClock`](super::clock::ActiveClock).
 #[derive(Debug)]
-pub(super) struct Stall {
+pub(super) struct StallDetector {
     /// Number of stations that the run needs.
     stations: u32,
     /// Finished units at `since`. Commits are no sign of progress: a blocked team keeps publishing
@@ -37,7 +37,7 @@ pub(super) struct StallReport {
     pub(super) is_fault: bool,
 }
 
-impl Stall {
+impl StallDetector {
     pub(super) fn new(stations: u32) -> Self {
         Self {
             stations,
@@ -49,11 +49,11 @@ impl Stall {
         }
     }
 
-    pub(super) fn saw_status(&mut self, now: Duration, status: Status) {
+    pub(super) fn on_status(&mut self, now: Duration, status: Status) {
         (self.status, self.error) = (Some((now, status)), None);
     }
 
-    pub(super) fn saw_error(&mut self, error: String) {
+    pub(super) fn on_error(&mut self, error: String) {
         self.error = Some(error);
     }
 
@@ -72,7 +72,7 @@ impl Stall {
             "waiting for the program; the page server responds and all stations are connected",
         );
         Some(StallReport {
-            text: format!("no progress for {}: {reason}", show_duration(stalled)),
+            text: format!("no progress for {}: {reason}", format_duration(stalled)),
             is_fault: fault.is_some(),
         })
     }
@@ -103,8 +103,8 @@ mod tests {
     #[test]
     fn a_stall_is_reported_with_its_cause_at_growing_intervals() {
         let seconds = Duration::from_secs;
-        let mut stall = Stall::new(2);
-        stall.saw_error("connection refused".to_owned());
+        let mut stall = StallDetector::new(2);
+        stall.on_error("connection refused".to_owned());
         assert_eq!(stall.check(seconds(6), 0), None);
         let report = stall.check(seconds(8), 0).unwrap();
         assert!(report.is_fault && report.text.contains("connection refused"));
@@ -117,13 +117,13 @@ mod tests {
         };
         let mut status = Status::default();
         status.stations.push(connected(1));
-        stall.saw_status(seconds(14), status.clone());
+        stall.on_status(seconds(14), status.clone());
         let report = stall.check(seconds(15), 0).unwrap();
         assert!(report.is_fault && report.text.contains("station 2"));
 
         assert_eq!(stall.check(seconds(30), 1), None);
         status.stations.push(connected(2));
-        stall.saw_status(seconds(37), status);
+        stall.on_status(seconds(37), status);
         assert!(!stall.check(seconds(38), 1).unwrap().is_fault);
     }
 }

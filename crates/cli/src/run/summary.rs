@@ -9,11 +9,11 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::chaos_report::ChaosReport;
-use super::checkpoints::Checkpoints;
-use super::plan::Who;
-use super::supervisor::{Clock, Supervisor};
-use super::tally::{Death, Spread};
-use crate::units::{show_count, show_duration};
+use super::checkpoint_stats::CheckpointTotals;
+use super::kill_spec::MemberId;
+use super::stats::{Failure, TimePercentiles};
+use super::supervisor::{StageTimes, Supervisor};
+use crate::units::{format_count, format_duration};
 
 /// The result of a run. Names end in their units: `_s` seconds, `_ms` milliseconds.
 #[derive(Debug, Serialize)]
@@ -45,28 +45,28 @@ pub(crate) struct Summary {
     pub(super) commits_per_s: f64,
     /// As far as leaders could be asked before they died.
     pub(super) conflicts: u64,
-    pub(super) checkpoints: Checkpoints,
-    pub(super) memory: Memory,
+    pub(super) checkpoints: CheckpointTotals,
+    pub(super) memory: PeakMemory,
     pub(super) restarts: Restarts,
     /// How long it took from a death to the successor being a member.
-    pub(super) recovery: Option<Spread>,
-    pub(super) deaths: Vec<Death>,
+    pub(super) recovery: Option<TimePercentiles>,
+    pub(super) failures: Vec<Failure>,
     /// Planned kills for which the run was too short.
-    pub(super) kills_missed: Vec<String>,
+    pub(super) kills_skipped: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) chaos: Option<ChaosReport>,
 }
 
 /// The most resident memory that any process had which lived at the end. Workers of a program of its own are not among them.
 #[derive(Debug, Serialize)]
-pub(super) struct Memory {
+pub(super) struct PeakMemory {
     station_bytes: u64,
     server_bytes: u64,
 }
 
-impl Memory {
+impl PeakMemory {
     /// To be asked before the processes end.
-    pub(super) fn of(run: &Supervisor) -> Self {
+    pub(super) fn measure(run: &Supervisor) -> Self {
         let local = |of_servers| super::slot::peak_bytes(&run.slots, of_servers);
         let remote = run.remote.as_ref().map(|remote| remote.peak_bytes);
         let (station_bytes, server_bytes) = remote.unwrap_or_else(|| (local(false), local(true)));
@@ -87,18 +87,23 @@ pub(super) struct Restarts {
 
 impl Summary {
     /// What `run` has come to, `wall` after it was begun.
-    pub(super) fn new(run: &Supervisor, report: Report, wall: Duration, memory: Memory) -> Self {
-        let Clock {
-            begun,
+    pub(super) fn new(
+        run: &Supervisor,
+        report: Report,
+        wall: Duration,
+        memory: PeakMemory,
+    ) -> Self {
+        let StageTimes {
+            started_at,
             set_up,
-            worked,
-        } = run.clock;
-        let end = begun + wall;
-        let (set_up, worked) = (set_up.unwrap_or(end), worked.unwrap_or(end));
-        let work_s = worked.duration_since(set_up).as_secs_f64();
+            work_done,
+        } = run.stages;
+        let end = started_at + wall;
+        let (set_up, work_done) = (set_up.unwrap_or(end), work_done.unwrap_or(end));
+        let work_s = work_done.duration_since(set_up).as_secs_f64();
         let commits = run.commit.saturating_sub(run.first_commit);
-        let stations = (1..=run.options.stations).map(Who::Station);
-        let servers = (0..=run.options.page_servers).map(Who::Server);
+        let stations = (1..=run.options.stations).map(MemberId::Station);
+        let servers = (0..=run.options.page_servers).map(MemberId::Server);
         Self {
             app: run.options.app.name(),
             order: report.facts.iter().map(|(name, _)| name.clone()).collect(),
@@ -106,27 +111,27 @@ impl Summary {
             verified: report.verified,
             exit_code: report.exit_code,
             stations: run.options.stations,
-            cluster: run.tally.cluster.clone(),
+            cluster: run.stats.cluster.clone(),
             wall_s: wall.as_secs_f64(),
-            setup_s: set_up.duration_since(begun).as_secs_f64(),
+            setup_s: set_up.duration_since(started_at).as_secs_f64(),
             work_s,
-            finish_s: end.duration_since(worked).as_secs_f64(),
+            finish_s: end.duration_since(work_done).as_secs_f64(),
             commits,
             commits_per_s: if work_s > 0.0 {
                 commits as f64 / work_s
             } else {
                 0.0
             },
-            conflicts: run.tally.conflicts(),
-            checkpoints: run.tally.checkpoints.clone(),
+            conflicts: run.stats.conflicts(),
+            checkpoints: run.stats.checkpoints.clone(),
             memory,
             restarts: Restarts {
-                server: servers.map(|who| run.tally.restarts(who)).sum(),
-                stations: stations.map(|who| run.tally.restarts(who)).collect(),
+                server: servers.map(|member| run.stats.restarts(member)).sum(),
+                stations: stations.map(|member| run.stats.restarts(member)).collect(),
             },
-            recovery: run.tally.recovery(),
-            deaths: run.tally.deaths.clone(),
-            kills_missed: run.plan.rest(),
+            recovery: run.stats.recovery(),
+            failures: run.stats.failures.clone(),
+            kills_skipped: run.kill_schedule.remaining(),
             chaos: run.chaos_report(),
         }
     }
@@ -139,18 +144,20 @@ impl Summary {
             Some(false) => "NOT VERIFIED, ",
             None => "",
         };
-        let kills = match &self.chaos {
-            Some(chaos) => format!("{} kills (seed {}), ", chaos.kills.len(), chaos.seed),
+        let faults = match &self.chaos {
+            Some(chaos) => format!("{} kills (seed {}), ", chaos.faults.len(), chaos.seed),
             None => String::new(),
         };
-        let wall = show_duration(Duration::from_secs_f64(self.wall_s));
-        format!("plurix run {app}, {stations} stations: {verified}{kills}{commits} commits, {wall}")
+        let wall = format_duration(Duration::from_secs_f64(self.wall_s));
+        format!(
+            "plurix run {app}, {stations} stations: {verified}{faults}{commits} commits, {wall}"
+        )
     }
 }
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let seconds = |time: f64| show_duration(Duration::from_secs_f64(time));
+        let seconds = |time: f64| format_duration(Duration::from_secs_f64(time));
         let mut rows = vec![("app".to_owned(), self.app.to_owned())];
         rows.extend(self.order.iter().map(|name| {
             let value = match &self.facts[name] {
@@ -174,7 +181,7 @@ impl fmt::Display for Summary {
         let commits = format!(
             "{} ({} a second), {} conflicts",
             self.commits,
-            show_count(self.commits_per_s),
+            format_count(self.commits_per_s),
             self.conflicts
         );
         rows.push(("commits".to_owned(), commits));
@@ -183,16 +190,19 @@ impl fmt::Display for Summary {
         }
         rows.push(("restarts".to_owned(), self.restarts.to_string()));
         if let Some(recovery) = &self.recovery {
-            let ms = |time: f64| show_duration(Duration::from_secs_f64(time / 1e3));
-            let (median, most) = (ms(recovery.p50_ms), ms(recovery.max_ms));
+            let ms = |time: f64| format_duration(Duration::from_secs_f64(time / 1e3));
+            let (median, max) = (ms(recovery.p50_ms), ms(recovery.max_ms));
             rows.push((
                 "recovery".to_owned(),
-                format!("median {median}, longest {most}"),
+                format!("median {median}, longest {max}"),
             ));
         }
-        if !self.kills_missed.is_empty() {
-            let missed = format!("{} (the run was over before)", self.kills_missed.join(", "));
-            rows.push(("not killed".to_owned(), missed));
+        if !self.kills_skipped.is_empty() {
+            let skipped = format!(
+                "{} (the run was over before)",
+                self.kills_skipped.join(", ")
+            );
+            rows.push(("not killed".to_owned(), skipped));
         }
         let width = rows
             .iter()

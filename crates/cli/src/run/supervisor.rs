@@ -17,24 +17,24 @@ use plurix::{ErrorKind, Interrupt};
 use plurix_apps::{App, AppError, Progress, Report};
 
 use super::Options;
-use super::chaos::Chaos;
+use super::chaos::ChaosSchedule;
 use super::clock::ActiveClock;
 use super::coordinator::Coordinator;
 use super::event::{CoordinatorEvent, Event};
+use super::fault_injection::StoppedProcess;
 use super::hosts::{self, Hosts, Interrupted, Remote};
-use super::kills::Kills;
-use super::place::Place;
-use super::plan::{Plan, Who};
-use super::probe::{LOCAL_PERIOD, Probe};
-use super::progress::View;
-use super::record::Record;
+use super::kill_spec::{KillSchedule, MemberId};
+use super::progress::ProgressView;
+use super::recovery_times::FaultLog;
+use super::run_dir::RunDir;
 use super::slot::{self, Slot};
-use super::stall::Stall;
-use super::striking::Stopped;
-use super::summary::{Memory, Summary};
-use super::tally::Tally;
+use super::stall::StallDetector;
+use super::stats::RunStats;
+use super::status_probe::{LOCAL_PERIOD, Probe};
+use super::summary::{PeakMemory, Summary};
+use super::timeline_recorder::TimelineRecorder;
 use crate::ready::ServerReady;
-use crate::units::show_duration;
+use crate::units::format_duration;
 use crate::{output, signals};
 
 /// The loop looks at its clocks at least this often.
@@ -52,65 +52,65 @@ pub(super) struct Supervisor {
     pub(super) options: Options,
     pub(super) program: PathBuf,
     credentials: Credentials,
-    pub(super) place: Place,
+    pub(super) run_dir: RunDir,
     /// The hosts that run the members, unless they run on this machine.
     pub(super) remote: Option<Remote>,
     pub(super) events: Sender<Event>,
     pub(super) inbox: Receiver<Event>,
-    pub(super) slots: BTreeMap<Who, Slot>,
-    pub(super) plan: Plan,
-    pub(super) chaos: Option<Chaos>,
-    pub(super) kills: Kills,
+    pub(super) slots: BTreeMap<MemberId, Slot>,
+    pub(super) kill_schedule: KillSchedule,
+    pub(super) chaos: Option<ChaosSchedule>,
+    pub(super) faults: FaultLog,
     /// Whose successors are killed, too, and when.
-    pub(super) successors: Vec<(Instant, Who)>,
+    pub(super) repeat_kills: Vec<(Instant, MemberId)>,
     /// The process that chaos has stopped.
-    pub(super) stopped: Option<Stopped>,
+    pub(super) stopped: Option<StoppedProcess>,
     /// Polls the cluster's status once the page servers are ready.
     pub(super) probe: Option<Probe>,
-    stall: Stall,
-    pub(super) active: ActiveClock,
-    /// When [`watch`](Self::watch) is next due, on the `active` clock.
-    watch_at: Duration,
-    pub(super) record: Record,
-    pub(super) view: View,
-    pub(super) tally: Tally,
+    stall: StallDetector,
+    pub(super) active_clock: ActiveClock,
+    /// When [`check_health`](Self::check_health) is next due, on the `active_clock` clock.
+    next_health_check: Duration,
+    pub(super) recorder: TimelineRecorder,
+    pub(super) view: ProgressView,
+    pub(super) stats: RunStats,
     /// Of the coordinator.
     pub(super) interrupt: Option<Interrupt>,
     /// The coordinator runs.
-    pub(super) is_coordinated: bool,
+    pub(super) is_coordinator_running: bool,
     /// What the page server said first; of several, the one that was ready last.
     pub(super) server: Option<ServerReady>,
     /// Which page server leads, as far as is known.
-    pub(super) leader: Option<Who>,
+    pub(super) leader: Option<MemberId>,
     /// One of several page servers has lost its disk.
     pub(super) has_lost_disk: bool,
-    pub(super) clock: Clock,
+    pub(super) stages: StageTimes,
     progress: Option<Progress>,
     pub(super) first_commit: u64,
     pub(super) commit: u64,
 }
 
 /// When the stages of the run were reached.
-pub(super) struct Clock {
-    pub(super) begun: Instant,
+pub(super) struct StageTimes {
+    pub(super) started_at: Instant,
     pub(super) set_up: Option<Instant>,
-    pub(super) worked: Option<Instant>,
+    pub(super) work_done: Option<Instant>,
 }
 
 impl Supervisor {
     pub(super) fn start(
         mut options: Options,
-        chaos: Option<Chaos>,
+        chaos: Option<ChaosSchedule>,
         hosts: Option<Hosts>,
     ) -> anyhow::Result<Self> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let timeline = options.timeline.take();
         timeline.as_ref().map_or(Ok(()), |file| file.check())?;
         let program = std::env::current_exe()
             .map_err(|error| anyhow!("cannot find this program's own file: {error}"))?;
         // A run on several hosts keeps nothing on this machine, so it needs no temporary directory.
         let unused = hosts.is_some().then(PathBuf::new);
-        let place = Place::new(
+        let run_dir = RunDir::new(
             unused.or(options.dir.take()),
             options.listen.take(),
             options.page_servers,
@@ -123,35 +123,35 @@ impl Supervisor {
         let remote = hosts.map(|hosts| Remote::connect(hosts, timeout));
         Ok(Self {
             remote: remote.transpose()?,
-            plan: Plan::new(std::mem::take(&mut options.kill)),
+            kill_schedule: KillSchedule::new(std::mem::take(&mut options.kill)),
             chaos,
-            kills: Kills::default(),
-            successors: Vec::new(),
+            faults: FaultLog::default(),
+            repeat_kills: Vec::new(),
             stopped: None,
             probe: None,
             // With --spread, stations that died are not expected back.
-            stall: Stall::new(if options.spread { 0 } else { options.stations }),
-            active: ActiveClock::new(),
-            watch_at: Duration::ZERO,
-            record: Record::new(timeline),
-            view: View::new(options.quiet),
+            stall: StallDetector::new(if options.spread { 0 } else { options.stations }),
+            active_clock: ActiveClock::new(),
+            next_health_check: Duration::ZERO,
+            recorder: TimelineRecorder::new(timeline),
+            view: ProgressView::new(options.quiet),
             credentials: options.settings.credentials()?,
             options,
             program,
-            place,
+            run_dir,
             events,
             inbox,
             slots: BTreeMap::new(),
-            tally: Tally::default(),
+            stats: RunStats::default(),
             interrupt: None,
-            is_coordinated: false,
+            is_coordinator_running: false,
             server: None,
             leader: None,
             has_lost_disk: false,
-            clock: Clock {
-                begun,
+            stages: StageTimes {
+                started_at,
                 set_up: None,
-                worked: None,
+                work_done: None,
             },
             progress: None,
             first_commit: 0,
@@ -161,29 +161,32 @@ impl Supervisor {
 
     /// Runs `app` to its end, and ends all processes.
     pub(super) fn supervise(mut self, app: Box<dyn App>) -> anyhow::Result<Outcome> {
-        let driven = self.drive(app);
+        let result = self.drive(app);
         self.view.clear();
-        let wall = self.clock.begun.elapsed();
-        let memory = Memory::of(&self);
-        if let (Some(remote), Ok(None)) = (&mut self.remote, &driven) {
+        let wall = self.stages.started_at.elapsed();
+        let memory = PeakMemory::measure(&self);
+        if let (Some(remote), Ok(None)) = (&mut self.remote, &result) {
             remote.is_owner = true;
         }
-        self.end();
-        if !matches!(driven, Ok(Some(_))) {
-            self.cut_short();
+        self.shut_down();
+        if !matches!(result, Ok(Some(_))) {
+            self.report_aborted();
         }
-        match driven? {
+        match result? {
             Some(report) => {
                 let summary = Summary::new(&self, report, wall, memory);
-                self.record
+                self.recorder
                     .write(summary.title(), Some(summary.to_string()));
                 Ok(Outcome::Finished(Box::new(summary)))
             }
             None => {
-                let local = self.place.is_kept.then_some(self.place.heap.as_path());
+                let local = self
+                    .run_dir
+                    .is_persistent
+                    .then_some(self.run_dir.heap.as_path());
                 if let Some(heap) = self.remote.as_ref().map_or(local, Remote::dir) {
                     let heap = heap.display();
-                    self.view.line(format_args!(
+                    self.view.info(format_args!(
                         "interrupted; the heap is in {heap}, and the same command goes on with it"
                     ));
                 }
@@ -193,13 +196,13 @@ impl Supervisor {
     }
 
     /// What was seen of a run that has come to no result is told all the same.
-    fn cut_short(&mut self) {
+    fn report_aborted(&mut self) {
         let report = self.chaos_report().map(|report| report.to_string());
-        report.iter().for_each(output::note);
+        report.iter().for_each(output::eprint_line);
         let app = self.options.app.name();
         let stations = self.options.stations;
         let title = format!("plurix run {app}, {stations} stations: cut short");
-        self.record.write(title, report);
+        self.recorder.write(title, report);
     }
 
     /// The program's report, or `None` if the user wants no more of it.
@@ -214,67 +217,71 @@ impl Supervisor {
             };
             self.credentials = credentials;
             if let Some(app) = app.take() {
-                self.coordinate(app, address, REMOTE_PERIOD)?;
+                self.start_coordinator(app, address, REMOTE_PERIOD)?;
             }
         } else if self.options.page_servers == 1 {
-            self.launch(Who::Server(0))?;
+            self.launch(MemberId::Server(0))?;
         } else {
             for number in 1..=self.options.page_servers {
-                self.launch(Who::Server(number))?;
+                self.launch(MemberId::Server(number))?;
             }
         }
         loop {
             match self.inbox.recv_timeout(self.until_due()).ok() {
                 Some(Event::Stop) => return Ok(None),
                 Some(Event::Coordinator(CoordinatorEvent::Finished(result))) => {
-                    self.is_coordinated = false;
-                    return Ok(Some(result.map_err(explain)?));
+                    self.is_coordinator_running = false;
+                    return Ok(Some(result.map_err(with_hint)?));
                 }
-                Some(Event::Coordinator(event)) => self.coordinator_event(event),
-                Some(Event::Probe { asked, at, status }) => {
-                    self.tally.status(&status);
-                    self.kills.status(asked, at, &status);
-                    self.saw_commit(at, status.commit);
-                    for message in slot::kill_dropped(&mut self.slots, asked, &status) {
-                        self.view.line(message);
-                    }
-                    self.stall.saw_status(self.active.now(), *status);
-                }
-                Some(Event::ProbeFailed(error)) => self.stall.saw_error(error),
-                Some(Event::Process {
-                    who,
-                    life,
+                Some(Event::Coordinator(event)) => self.handle_coordinator_event(event),
+                Some(Event::Probe {
+                    requested_at,
                     at,
-                    what,
-                }) => self.process_event(who, life, at, what)?,
+                    status,
+                }) => {
+                    self.stats.status(&status);
+                    self.faults.status(requested_at, at, &status);
+                    self.observe_commit(at, status.commit);
+                    for message in slot::kill_dropped(&mut self.slots, requested_at, &status) {
+                        self.view.info(message);
+                    }
+                    self.stall.on_status(self.active_clock.now(), *status);
+                }
+                Some(Event::ProbeFailed(error)) => self.stall.on_error(error),
+                Some(Event::Process {
+                    member,
+                    attempt,
+                    at,
+                    event,
+                }) => self.handle_process_event(member, attempt, at, event)?,
                 None => {}
             }
             if self.server.is_some()
                 && let Some(app) = app.take()
             {
-                self.launch_others(app)?;
+                self.launch_stations_and_coordinator(app)?;
             }
             if let Some(remote) = &mut self.remote {
-                let news = remote.poll(Duration::ZERO)?;
-                self.host_news(news);
+                let host_events = remote.poll(Duration::ZERO)?;
+                self.handle_host_events(host_events);
             }
             self.restart_due()?;
-            self.kill_due();
-            self.watch();
-            self.show();
+            self.inject_due_faults();
+            self.check_health();
+            self.show_progress();
             self.check_timeout()?;
         }
     }
 
-    fn launch_others(&mut self, app: Box<dyn App>) -> anyhow::Result<()> {
+    fn launch_stations_and_coordinator(&mut self, app: Box<dyn App>) -> anyhow::Result<()> {
         for number in 1..=self.options.stations {
-            self.launch(Who::Station(number))?;
+            self.launch(MemberId::Station(number))?;
         }
-        self.coordinate(app, self.join_address()?, LOCAL_PERIOD)
+        self.start_coordinator(app, self.join_address()?, LOCAL_PERIOD)
     }
 
     /// Starts the coordinator, and a probe that requests the status every `period`.
-    fn coordinate(
+    fn start_coordinator(
         &mut self,
         app: Box<dyn App>,
         address: Address,
@@ -291,9 +298,9 @@ impl Supervisor {
             has_joined: false,
         };
         coordinator.spawn()?;
-        self.is_coordinated = true;
+        self.is_coordinator_running = true;
         if let Some(chaos) = &self.chaos {
-            self.view.line(format_args!("chaos of seed {}", chaos.seed));
+            self.view.info(format_args!("chaos of seed {}", chaos.seed));
         }
         let probe = Probe::spawn(
             address,
@@ -306,29 +313,29 @@ impl Supervisor {
     }
 
     /// Replaces stopped processes, and reports a run that makes no progress.
-    fn watch(&mut self) {
-        let now = self.active.now();
-        if now < self.watch_at {
+    fn check_health(&mut self) {
+        let now = self.active_clock.now();
+        if now < self.next_health_check {
             return;
         }
-        self.watch_at = now + TICK;
+        self.next_health_check = now + TICK;
         let timeout = self.options.settings.failure_timeout();
         for message in slot::kill_stopped(&mut self.slots, now, timeout) {
-            self.view.line(message);
+            self.view.info(message);
         }
         // The coordinator's final check is local work that waits for nothing.
-        if self.clock.worked.is_some() {
+        if self.stages.work_done.is_some() {
             return;
         }
         let done = self.progress.map_or(0, |progress| progress.done);
         match self.stall.check(now, done) {
             Some(report) if report.is_fault => self.view.warning(report.text),
-            Some(report) => self.view.line(report.text),
+            Some(report) => self.view.info(report.text),
             None => {}
         }
     }
 
-    fn coordinator_event(&mut self, event: CoordinatorEvent) {
+    fn handle_coordinator_event(&mut self, event: CoordinatorEvent) {
         let now = Instant::now();
         match event {
             CoordinatorEvent::Joined(interrupt) => self.interrupt = Some(interrupt),
@@ -337,45 +344,45 @@ impl Supervisor {
                     // The heap holds this command's job, not another one.
                     remote.is_owner = true;
                 }
-                if self.clock.set_up.is_none() {
-                    self.clock.set_up = Some(now);
-                    self.record.phase("work", now);
+                if self.stages.set_up.is_none() {
+                    self.stages.set_up = Some(now);
+                    self.recorder.begin_stage("work", now);
                     (self.first_commit, self.commit) = (commit, commit);
                 }
             }
             CoordinatorEvent::Progress { progress, commit } => {
                 self.progress = Some(progress);
-                self.saw_commit(now, commit);
+                self.observe_commit(now, commit);
             }
-            CoordinatorEvent::Status(status) => self.tally.status(&status),
-            CoordinatorEvent::Worked => {
-                self.clock.worked = Some(now);
-                self.record.phase("finish", now);
+            CoordinatorEvent::Status(status) => self.stats.status(&status),
+            CoordinatorEvent::WorkDone => {
+                self.stages.work_done = Some(now);
+                self.recorder.begin_stage("finish", now);
             }
             CoordinatorEvent::Finished(_) => {}
         }
     }
 
     /// The coordinator may be behind the leader.
-    fn saw_commit(&mut self, at: Instant, commit: u64) {
+    fn observe_commit(&mut self, at: Instant, commit: u64) {
         self.commit = self.commit.max(commit);
-        self.record.commit(at, self.commit);
+        self.recorder.commit(at, self.commit);
     }
 
-    fn show(&mut self) {
+    fn show_progress(&mut self) {
         if let Some(progress) = &self.progress
-            && let Some(since) = self.clock.set_up.map(|at| at.elapsed())
+            && let Some(since) = self.stages.set_up.map(|at| at.elapsed())
         {
-            let restarts = self.tally.restarts_total();
+            let restarts = self.stats.restarts_total();
             self.view.update(progress, self.commit, restarts, since);
         }
     }
 
     pub(super) fn check_timeout(&self) -> anyhow::Result<()> {
         if let Some(limit) = self.options.timeout
-            && self.clock.begun.elapsed() >= limit
+            && self.stages.started_at.elapsed() >= limit
         {
-            let limit = show_duration(limit);
+            let limit = format_duration(limit);
             bail!("the run was not over after {limit}; raise --timeout (--dir keeps the heap)");
         }
         Ok(())
@@ -384,28 +391,28 @@ impl Supervisor {
     /// How long nothing is to be done unless something happens.
     fn until_due(&self) -> Duration {
         let now = Instant::now();
-        let kill = self.next_kill(now);
+        let fault = self.until_next_fault(now);
         let timeout = self.options.timeout;
-        let timeout = timeout.map(|limit| limit.saturating_sub(self.clock.begun.elapsed()));
+        let timeout = timeout.map(|limit| limit.saturating_sub(self.stages.started_at.elapsed()));
         let restart = self.slots.values().filter_map(|slot| slot.restart_at).min();
         let restart = restart.map(|at| at.saturating_duration_since(now));
-        [kill, timeout, restart]
+        [fault, timeout, restart]
             .into_iter()
             .flatten()
             .fold(TICK, Duration::min)
     }
 
     pub(super) fn since_set_up(&self, at: Instant) -> Option<Duration> {
-        self.clock
+        self.stages
             .set_up
             .map(|set_up| at.saturating_duration_since(set_up))
     }
 }
 
 /// What a user can make of the coordinator's error.
-fn explain(error: AppError) -> anyhow::Error {
+fn with_hint(error: AppError) -> anyhow::Error {
     match &error {
-        AppError::Heap(heap) if matches!(heap.kind(), ErrorKind::Gone { .. }) => {
+        AppError::Heap(heap) if matches!(heap.kind(), ErrorKind::ServerUnreachable { .. }) => {
             anyhow!("the page server did not come back: {error}")
         }
         _ => error.into(),

@@ -11,17 +11,17 @@ use serde_json::{Value, json};
 
 use super::layout::rows;
 use super::model::{Lane, SpanKind, Timeline};
-use crate::moment::Moment;
+use crate::timestamp::Timestamp;
 
 /// Pieces of the counter; a viewer zooms, so these are many.
-const PIECES_MAX: u32 = 20_000;
+const MAX_RATE_BUCKETS: u32 = 20_000;
 /// Marks and bars of the process itself.
-const OWN_THREAD: usize = 1;
+const MAIN_THREAD: usize = 1;
 
 /// The trace as JSON.
 pub(super) fn trace(timeline: &Timeline) -> String {
     let mut events = Vec::new();
-    let us = |at: Moment| at.since(timeline.begin).as_nanos() as f64 / 1e3;
+    let us = |at: Timestamp| at.since(timeline.begin).as_nanos() as f64 / 1e3;
     for (lane, track) in &timeline.tracks {
         let pid = pid(*lane);
         events.push(meta("process_name", pid, 0, json!({"name": lane.name()})));
@@ -31,16 +31,16 @@ pub(super) fn trace(timeline: &Timeline) -> String {
             0,
             json!({"sort_index": pid}),
         ));
-        let own = json!({"name": "process"});
-        events.push(meta("thread_name", pid, OWN_THREAD, own));
-        let (told, own): (Vec<_>, Vec<_>) = track
+        let lifecycle = json!({"name": "process"});
+        events.push(meta("thread_name", pid, MAIN_THREAD, lifecycle));
+        let (reported, lifecycle): (Vec<_>, Vec<_>) = track
             .spans
             .iter()
             .partition(|s| s.kind == SpanKind::Reported);
-        let told = rows(&told, timeline.end);
-        let told = (OWN_THREAD + 1..).zip(told);
-        for (tid, row) in std::iter::once((OWN_THREAD, own)).chain(told) {
-            if tid > OWN_THREAD {
+        let reported = rows(&reported, timeline.end);
+        let reported = (MAIN_THREAD + 1..).zip(reported);
+        for (tid, row) in std::iter::once((MAIN_THREAD, lifecycle)).chain(reported) {
+            if tid > MAIN_THREAD {
                 events.push(meta("thread_name", pid, tid, json!({"name": "told"})));
             }
             events.extend(row.iter().map(|span| {
@@ -55,17 +55,23 @@ pub(super) fn trace(timeline: &Timeline) -> String {
         events.extend(track.marks.iter().map(|mark| {
             json!({
                 "ph": "i", "s": "p", "name": mark.name, "cat": mark.kind.name(), "pid": pid,
-                "tid": OWN_THREAD, "ts": us(mark.at), "args": mark.details,
+                "tid": MAIN_THREAD, "ts": us(mark.at), "args": mark.details,
             })
         }));
     }
     let pid = pid(Lane::Program);
-    events.extend(timeline.rates(PIECES_MAX).1.into_iter().map(|(at, rate)| {
-        json!({
-            "ph": "C", "name": "commits/s", "pid": pid, "tid": 0, "ts": us(at),
-            "args": {"commits/s": rate},
-        })
-    }));
+    events.extend(
+        timeline
+            .rates(MAX_RATE_BUCKETS)
+            .1
+            .into_iter()
+            .map(|(at, rate)| {
+                json!({
+                    "ph": "C", "name": "commits/s", "pid": pid, "tid": 0, "ts": us(at),
+                    "args": {"commits/s": rate},
+                })
+            }),
+    );
     json!({
         "displayTimeUnit": "ms",
         "otherData": {"title": timeline.title},
@@ -95,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_event_has_what_its_phase_needs() {
+    fn events_have_the_fields_that_their_phase_requires() {
         let trace: Value = serde_json::from_str(&trace(&example())).unwrap();
         let events = trace["traceEvents"].as_array().unwrap();
         let mut phases = std::collections::BTreeMap::new();
@@ -116,18 +122,18 @@ mod tests {
     }
 
     #[test]
-    fn bars_of_one_thread_do_not_overlap() {
+    fn spans_of_one_thread_do_not_overlap() {
         let trace: Value = serde_json::from_str(&trace(&example())).unwrap();
-        let bars = trace["traceEvents"].as_array().unwrap().iter();
-        let bars: Vec<_> = bars.filter(|event| event["ph"] == "X").collect();
-        for (index, one) in bars.iter().enumerate() {
-            for other in &bars[index + 1..] {
+        let spans = trace["traceEvents"].as_array().unwrap().iter();
+        let spans: Vec<_> = spans.filter(|event| event["ph"] == "X").collect();
+        for (index, one) in spans.iter().enumerate() {
+            for other in &spans[index + 1..] {
                 let is_same = one["pid"] == other["pid"] && one["tid"] == other["tid"];
-                let [from, other_from] = [one, other].map(|bar| bar["ts"].as_f64().unwrap());
+                let [from, other_from] = [one, other].map(|span| span["ts"].as_f64().unwrap());
                 let [to, other_to] =
                     [one, other].map(|b| b["ts"].as_f64().unwrap() + b["dur"].as_f64().unwrap());
-                let apart = to <= other_from + 0.01 || other_to <= from + 0.01;
-                assert!(!is_same || apart, "{one} {other}");
+                let is_disjoint = to <= other_from + 0.01 || other_to <= from + 0.01;
+                assert!(!is_same || is_disjoint, "{one} {other}");
             }
         }
     }

@@ -5,7 +5,7 @@ use super::model::Timeline;
 use super::svg::{self, WIDTH, escape};
 
 /// So wide is a second, within bounds.
-const SECOND: f64 = 150.0;
+const PIXELS_PER_SECOND: f64 = 150.0;
 const WIDTH_MAX: f64 = 12_000.0;
 
 const STYLE: &str = "\
@@ -27,8 +27,8 @@ box.addEventListener('scroll',stay);document.querySelector('#fit').addEventListe
 
 /// The page.
 pub(super) fn page(timeline: &Timeline) -> String {
-    let wanted = timeline.duration().as_secs_f64() * SECOND;
-    let picture = svg::picture(timeline, wanted.clamp(WIDTH, WIDTH_MAX).round());
+    let width = timeline.duration().as_secs_f64() * PIXELS_PER_SECOND;
+    let chart = svg::render(timeline, width.clamp(WIDTH, WIDTH_MAX).round());
     let title = escape(&timeline.title);
     let report = timeline.report.as_deref().map(escape);
     let report = report.map_or(String::new(), |text| format!("<pre>{text}</pre>\n"));
@@ -36,7 +36,7 @@ pub(super) fn page(timeline: &Timeline) -> String {
         "<!doctype html>\n<html lang=\"en\">\n<head><meta charset=\"utf-8\"><title>{title}</title>\n\
          <style>\n{STYLE}\n</style></head>\n<body><main>\n\
          <input type=\"checkbox\" id=\"fit\"><label for=\"fit\">fit to the window</label>\n\
-         <div class=\"box\">\n{picture}</div>\n{report}</main>\n<script>\n{SCRIPT}\n</script></body>\n\
+         <div class=\"box\">\n{chart}</div>\n{report}</main>\n<script>\n{SCRIPT}\n</script></body>\n\
          </html>\n"
     )
 }
@@ -47,11 +47,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_holds_picture_and_report_and_asks_for_nothing() {
+    fn page_is_self_contained_with_chart_and_report() {
         let page = page(&example());
         assert!(page.contains("</svg>") && page.contains("<pre>x &lt; y</pre>"));
-        for outside in ["src=", "href=", "@import", "url("] {
-            assert!(!page.contains(outside), "{outside}");
+        for external in ["src=", "href=", "@import", "url("] {
+            assert!(!page.contains(external), "{external}");
         }
     }
 }

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use super::model::Span;
-use crate::moment::Moment;
+use crate::timestamp::Timestamp;
 
 /// Puts each bar into the first row where it overlaps none.
-pub(super) fn rows<'a>(spans: &[&'a Span], end: Moment) -> Vec<Vec<&'a Span>> {
+pub(super) fn rows<'a>(spans: &[&'a Span], end: Timestamp) -> Vec<Vec<&'a Span>> {
     let mut ordered: Vec<_> = spans.to_vec();
     ordered.sort_by_key(|span| span.begin);
     let mut rows: Vec<Vec<&Span>> = Vec::new();
@@ -23,14 +23,14 @@ pub(super) fn rows<'a>(spans: &[&'a Span], end: Moment) -> Vec<Vec<&'a Span>> {
     rows
 }
 
-/// The distance of ticks that divides `whole` into at most so many parts: 1, 2 or 5 of a power of
+/// The distance of ticks that divides `total` into at most so many parts: 1, 2 or 5 of a power of
 /// ten.
-pub(super) fn tick(whole: Duration, parts_max: u32) -> Duration {
+pub(super) fn tick_interval(total: Duration, max_ticks: u32) -> Duration {
     let mut unit = Duration::from_micros(1);
     loop {
         for factor in [1, 2, 5] {
             let step = unit * factor;
-            if whole <= step * parts_max.max(1) {
+            if total <= step * max_ticks.max(1) {
                 return step;
             }
         }
@@ -39,7 +39,7 @@ pub(super) fn tick(whole: Duration, parts_max: u32) -> Duration {
 }
 
 /// A time at a tick, without digits that are the same at each.
-pub(super) fn show_tick(at: Duration, step: Duration) -> String {
+pub(super) fn format_tick(at: Duration, step: Duration) -> String {
     match step {
         step if step >= Duration::from_secs(1) => format!("{} s", at.as_secs()),
         step if step >= Duration::from_millis(100) => format!("{:.1} s", at.as_secs_f64()),
@@ -55,23 +55,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_overlaps_is_in_different_rows() {
+    fn overlapping_spans_get_separate_rows() {
         let timeline = example();
         let spans = &timeline.tracks[&Lane::Server(0)].spans;
-        let told: Vec<_> = spans
+        let reported: Vec<_> = spans
             .iter()
             .filter(|s| s.kind == SpanKind::Reported)
             .collect();
-        let rows = rows(&told, timeline.end);
+        let rows = rows(&reported, timeline.end);
         assert_eq!(rows.iter().map(Vec::len).collect::<Vec<_>>(), [1, 1]);
     }
 
     #[test]
-    fn ticks_are_round_and_not_too_many() {
+    fn tick_interval_is_round_and_limits_tick_count() {
         for (ms, parts, expected) in [(1000, 10, 100), (1001, 10, 200), (30_000, 12, 5000)] {
-            let step = tick(Duration::from_millis(ms), parts);
+            let step = tick_interval(Duration::from_millis(ms), parts);
             assert_eq!(step, Duration::from_millis(expected));
         }
-        assert_eq!(tick(Duration::ZERO, 10), Duration::from_micros(1));
+        assert_eq!(tick_interval(Duration::ZERO, 10), Duration::from_micros(1));
     }
 }

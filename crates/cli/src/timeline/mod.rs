@@ -56,7 +56,7 @@ impl TryFrom<PathBuf> for TimelineFile {
     /// The ending of the name says which format it is.
     fn try_from(path: PathBuf) -> Result<Self, String> {
         let text = path.display();
-        let format = match path.extension().and_then(|ending| ending.to_str()) {
+        let format = match path.extension().and_then(|extension| extension.to_str()) {
             Some("json") => Format::Chrome,
             Some("html") => Format::Html,
             Some("svg") => Format::Svg,
@@ -74,7 +74,9 @@ impl TryFrom<PathBuf> for TimelineFile {
 impl TimelineFile {
     /// Checks that it can be written as things are now, so that a mistake shows before the work.
     pub(crate) fn check(&self) -> anyhow::Result<()> {
-        self.beside().map(drop).map_err(|error| self.explain(error))
+        self.temp_file()
+            .map(drop)
+            .map_err(|error| self.write_error(error))
     }
 
     /// Writes it; a file that was there is replaced as a whole.
@@ -82,20 +84,20 @@ impl TimelineFile {
         let text = match self.format {
             Format::Chrome => chrome::trace(timeline),
             Format::Html => html::page(timeline),
-            Format::Svg => svg::picture(timeline, svg::WIDTH),
+            Format::Svg => svg::render(timeline, svg::WIDTH),
         };
-        self.replace(&text).map_err(|error| self.explain(error))
+        self.replace(&text).map_err(|error| self.write_error(error))
     }
 
     fn replace(&self, text: &str) -> io::Result<()> {
-        let mut file = self.beside()?;
+        let mut file = self.temp_file()?;
         file.write_all(text.as_bytes())?;
         file.persist(&self.path)?;
         Ok(())
     }
 
     /// A temporary file in the same directory.
-    fn beside(&self) -> io::Result<NamedTempFile> {
+    fn temp_file(&self) -> io::Result<NamedTempFile> {
         if self.path.is_dir() {
             return Err(io::ErrorKind::IsADirectory.into());
         }
@@ -106,7 +108,7 @@ impl TimelineFile {
             .tempfile_in(parent.unwrap_or(Path::new(".")))
     }
 
-    fn explain(&self, error: io::Error) -> anyhow::Error {
+    fn write_error(&self, error: io::Error) -> anyhow::Error {
         let path = self.path.display();
         anyhow::anyhow!("cannot write the timeline to {path}: {error}")
     }
@@ -117,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_ending_names_the_format() {
+    fn extension_selects_the_format() {
         for (name, format) in [
             ("a.json", Format::Chrome),
             ("b/c.html", Format::Html),
@@ -133,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_written_shows_before() {
+    fn check_detects_unwritable_path() {
         let directory = tempfile::tempdir().unwrap();
         let file = |name: &str| -> TimelineFile {
             let path = directory.path().join(name);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::moment::Moment;
+use crate::timestamp::Timestamp;
 
 /// What else is known of an event; names end in their units.
 pub(crate) type Details = BTreeMap<String, Value>;
@@ -41,11 +41,11 @@ impl Lane {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SpanKind {
     /// A stage of the program.
-    Phase,
+    Stage,
     /// A process from its start to its first word that it is ready.
     Start,
     /// A member, a leader.
-    Life,
+    Running,
     /// From a death until a successor is ready.
     Recovery,
     /// What the process itself has told: replay, checkpoint. These may overlap.
@@ -56,9 +56,9 @@ impl SpanKind {
     /// As a class and a category.
     pub(super) fn name(self) -> &'static str {
         match self {
-            Self::Phase => "phase",
+            Self::Stage => "phase",
             Self::Start => "start",
-            Self::Life => "life",
+            Self::Running => "life",
             Self::Recovery => "recovery",
             Self::Reported => "told",
         }
@@ -70,9 +70,9 @@ impl SpanKind {
 pub(super) struct Span {
     pub(super) kind: SpanKind,
     pub(super) name: String,
-    pub(super) begin: Moment,
+    pub(super) begin: Timestamp,
     /// `None` while it lasts.
-    pub(super) end: Option<Moment>,
+    pub(super) end: Option<Timestamp>,
     pub(super) details: Details,
 }
 
@@ -82,7 +82,7 @@ pub(crate) enum MarkKind {
     /// It was killed on purpose.
     Kill,
     /// It died.
-    Death,
+    Failure,
     /// A generation was begun, because commits were lost.
     Rollback,
     /// It had something to say.
@@ -93,7 +93,7 @@ impl MarkKind {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Kill => "kill",
-            Self::Death => "death",
+            Self::Failure => "death",
             Self::Rollback => "rollback",
             Self::Notice => "notice",
         }
@@ -105,7 +105,7 @@ impl MarkKind {
 pub(super) struct Mark {
     pub(super) kind: MarkKind,
     pub(super) name: String,
-    pub(super) at: Moment,
+    pub(super) at: Timestamp,
     pub(super) details: Details,
 }
 
@@ -122,15 +122,15 @@ pub(crate) struct Timeline {
     pub(super) title: String,
     /// For the page: what else is to be said.
     pub(super) report: Option<String>,
-    pub(super) begin: Moment,
-    pub(super) end: Moment,
+    pub(super) begin: Timestamp,
+    pub(super) end: Timestamp,
     pub(super) tracks: BTreeMap<Lane, Track>,
     /// The newest commit that was seen when, in order of time.
-    commits: Vec<(Moment, u64)>,
+    commits: Vec<(Timestamp, u64)>,
 }
 
 impl Timeline {
-    pub(crate) fn new(title: String, begin: Moment) -> Self {
+    pub(crate) fn new(title: String, begin: Timestamp) -> Self {
         Self {
             title,
             report: None,
@@ -147,7 +147,7 @@ impl Timeline {
         lane: Lane,
         kind: SpanKind,
         name: impl Into<String>,
-        at: Moment,
+        at: Timestamp,
         details: Details,
     ) {
         self.tracks.entry(lane).or_default().spans.push(Span {
@@ -160,7 +160,7 @@ impl Timeline {
     }
 
     /// What lasts in this lane ends, if there is something.
-    pub(crate) fn close(&mut self, lane: Lane, at: Moment) {
+    pub(crate) fn close(&mut self, lane: Lane, at: Timestamp) {
         let spans = &mut self.tracks.entry(lane).or_default().spans;
         for span in spans.iter_mut().filter(|span| span.end.is_none()) {
             span.end = Some(at.max(span.begin));
@@ -168,13 +168,19 @@ impl Timeline {
     }
 
     /// What the lane's process has told to begin under this name ends, and more is known of it.
-    pub(crate) fn end_told(&mut self, lane: Lane, name: &str, at: Moment, details: Details) {
+    pub(crate) fn close_reported(
+        &mut self,
+        lane: Lane,
+        name: &str,
+        at: Timestamp,
+        details: Details,
+    ) {
         let spans = self.tracks.entry(lane).or_default().spans.iter_mut();
-        let is_meant = |span: &&mut Span| {
+        let is_match = |span: &&mut Span| {
             span.kind == SpanKind::Reported && span.end.is_none() && span.name == name
         };
         // One whose begin was not seen has none.
-        if let Some(span) = spans.rev().find(is_meant) {
+        if let Some(span) = spans.rev().find(is_match) {
             span.end = Some(at.max(span.begin));
             span.details.extend(details);
         }
@@ -186,7 +192,7 @@ impl Timeline {
         lane: Lane,
         kind: MarkKind,
         name: impl Into<String>,
-        at: Moment,
+        at: Timestamp,
         details: Details,
     ) {
         self.tracks.entry(lane).or_default().marks.push(Mark {
@@ -198,14 +204,14 @@ impl Timeline {
     }
 
     /// The newest commit at this time.
-    pub(crate) fn commit(&mut self, at: Moment, number: u64) {
+    pub(crate) fn commit(&mut self, at: Timestamp, number: u64) {
         if self.commits.last().is_none_or(|(last, _)| *last <= at) {
             self.commits.push((at, number));
         }
     }
 
     /// What still lasts ends here.
-    pub(crate) fn finish(&mut self, at: Moment, title: String, report: Option<String>) {
+    pub(crate) fn finish(&mut self, at: Timestamp, title: String, report: Option<String>) {
         (self.end, self.title, self.report) = (at, title, report);
         let lanes: Vec<_> = self.tracks.keys().copied().collect();
         lanes.into_iter().for_each(|lane| self.close(lane, at));
@@ -217,8 +223,8 @@ impl Timeline {
 
     /// Commits a second, in at most so many pieces of the same length: when each begins, and the
     /// rate in it.
-    pub(super) fn rates(&self, pieces_max: u32) -> (Duration, Vec<(Moment, f64)>) {
-        let length = (self.duration() / pieces_max.max(1)).max(BUCKET_MIN);
+    pub(super) fn rates(&self, max_buckets: u32) -> (Duration, Vec<(Timestamp, f64)>) {
+        let length = (self.duration() / max_buckets.max(1)).max(BUCKET_MIN);
         let (Some((first, _)), Some((last, _))) = (self.commits.first(), self.commits.last())
         else {
             return (length, Vec::new());
@@ -254,7 +260,7 @@ pub(super) mod tests {
 
     /// A run of a second: a station dies in the middle of it, and its page server tells something.
     pub(in crate::timeline) fn example() -> Timeline {
-        let begin = Moment::now();
+        let begin = Timestamp::now();
         let at = |ms| begin.after(Duration::from_millis(ms));
         let mut timeline = Timeline::new("begun".to_owned(), begin);
         let (server, station) = (Lane::Server(0), Lane::Station(1));
@@ -262,15 +268,15 @@ pub(super) mod tests {
             timeline.close(lane, at(ms));
             timeline.open(lane, kind, name, at(ms), Details::new());
         };
-        open(&mut timeline, Lane::Program, SpanKind::Phase, "work", 0);
-        open(&mut timeline, server, SpanKind::Life, "term 1", 0);
-        open(&mut timeline, station, SpanKind::Life, "i1", 100);
+        open(&mut timeline, Lane::Program, SpanKind::Stage, "work", 0);
+        open(&mut timeline, server, SpanKind::Running, "term 1", 0);
+        open(&mut timeline, station, SpanKind::Running, "i1", 100);
         open(&mut timeline, station, SpanKind::Recovery, "recovery", 500);
-        open(&mut timeline, station, SpanKind::Life, "i2", 510);
+        open(&mut timeline, station, SpanKind::Running, "i2", 510);
         for (name, from, to) in [("checkpoint", 200, 400), ("collect", 250, 300)] {
             let pages = details([("pages", 7.into())]);
             timeline.open(server, SpanKind::Reported, name, at(from), pages);
-            timeline.end_told(server, name, at(to), Details::new());
+            timeline.close_reported(server, name, at(to), Details::new());
         }
         let pid = details([("pid", 77.into())]);
         timeline.mark(station, MarkKind::Kill, "kill <1>", at(500), pid);
@@ -280,7 +286,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn rates_count_every_commit_once() {
+    fn rates_count_each_commit_once() {
         let (length, rates) = example().rates(10);
         assert_eq!((length, rates.len()), (Duration::from_millis(100), 10));
         let all: f64 = rates.iter().map(|(_, rate)| rate * 0.1).sum();
@@ -289,8 +295,8 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_was_told_to_begin_ends_by_its_name_or_with_its_process() {
-        let begin = Moment::now();
+    fn reported_span_ends_by_name_or_with_its_process() {
+        let begin = Timestamp::now();
         let at = |ms| begin.after(Duration::from_millis(ms));
         let (mut timeline, lane) = (Timeline::new(String::new(), begin), Lane::Server(0));
         let mut ends = |ended: Option<&str>| {
@@ -302,7 +308,7 @@ pub(super) mod tests {
                 Details::new(),
             );
             if let Some(name) = ended {
-                timeline.end_told(lane, name, at(2), details([("pages", 7.into())]));
+                timeline.close_reported(lane, name, at(2), details([("pages", 7.into())]));
             }
             timeline.close(lane, at(3));
             let span = timeline.tracks[&lane].spans.last().unwrap();
@@ -314,7 +320,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_still_lasts_ends_with_the_run() {
+    fn finish_closes_open_spans() {
         let timeline = example();
         let mut spans = timeline.tracks.values().flat_map(|track| &track.spans);
         assert!(spans.clone().all(|span| span.end.is_some()));

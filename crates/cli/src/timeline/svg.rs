@@ -14,10 +14,10 @@ use std::fmt::Write as _;
 
 use serde_json::Value;
 
-use super::layout::{rows, show_tick, tick};
+use super::layout::{format_tick, rows, tick_interval};
 use super::model::{Details, Lane, Mark, MarkKind, Span, SpanKind, Timeline, Track};
-use crate::moment::Moment;
-use crate::units::{show_count, show_duration};
+use crate::timestamp::Timestamp;
+use crate::units::{format_count, format_duration};
 
 /// Of a picture that stands alone.
 pub(super) const WIDTH: f64 = 1200.0;
@@ -26,40 +26,40 @@ pub(super) const LEFT: f64 = 110.0;
 const RIGHT: f64 = 24.0;
 /// Of the first lane; title and times stand above.
 const TOP: f64 = 86.0;
-const CHART: f64 = 64.0;
-const LANE: f64 = 24.0;
-const ROW: f64 = 15.0;
+const CHART_HEIGHT: f64 = 64.0;
+const LANE_HEIGHT: f64 = 24.0;
+const ROW_HEIGHT: f64 = 15.0;
 const GAP: f64 = 9.0;
-const LEGEND: f64 = 34.0;
+const LEGEND_HEIGHT: f64 = 34.0;
 /// What is shorter is drawn as long, or it could not be seen.
-const BAR_MIN: f64 = 1.5;
+const MIN_BAR_WIDTH: f64 = 1.5;
 /// The width of a letter, about.
-const LETTER: f64 = 6.4;
+const CHAR_WIDTH: f64 = 6.4;
 /// The room that a time needs.
-const TICK: f64 = 80.0;
+const TICK_SPACING: f64 = 80.0;
 const CSS: &str = include_str!("svg.css");
 
 /// The picture, so wide in pixels.
-pub(super) fn picture(timeline: &Timeline, width: f64) -> String {
-    let mut pen = Pen::new(timeline, width);
-    pen.chart();
+pub(super) fn render(timeline: &Timeline, width: f64) -> String {
+    let mut renderer = Renderer::new(timeline, width);
+    renderer.rate_chart();
     for (lane, track) in &timeline.tracks {
-        pen.lane(*lane, track);
+        renderer.lane(*lane, track);
     }
-    pen.finish()
+    renderer.finish()
 }
 
-struct Pen<'a> {
+struct Renderer<'a> {
     timeline: &'a Timeline,
     width: f64,
     /// Where the next lane begins.
     y: f64,
     bars: String,
     marks: String,
-    names: String,
+    labels: String,
 }
 
-impl<'a> Pen<'a> {
+impl<'a> Renderer<'a> {
     fn new(timeline: &'a Timeline, width: f64) -> Self {
         Self {
             timeline,
@@ -67,40 +67,40 @@ impl<'a> Pen<'a> {
             y: TOP,
             bars: String::new(),
             marks: String::new(),
-            names: String::new(),
+            labels: String::new(),
         }
     }
 
-    fn plot(&self) -> f64 {
+    fn plot_width(&self) -> f64 {
         self.width - LEFT - RIGHT
     }
 
-    fn x(&self, at: Moment) -> f64 {
-        let whole = self.timeline.duration().as_secs_f64().max(1e-9);
-        let part = at.since(self.timeline.begin).as_secs_f64() / whole;
-        LEFT + part.min(1.0) * self.plot()
+    fn x(&self, at: Timestamp) -> f64 {
+        let total = self.timeline.duration().as_secs_f64().max(1e-9);
+        let fraction = at.since(self.timeline.begin).as_secs_f64() / total;
+        LEFT + fraction.min(1.0) * self.plot_width()
     }
 
     /// Commits a second, as an area.
-    fn chart(&mut self) {
-        let (length, rates) = self.timeline.rates((self.plot() / 3.0) as u32);
-        let most = rates.iter().map(|(_, rate)| *rate).fold(0.0, f64::max);
-        if most <= 0.0 {
+    fn rate_chart(&mut self) {
+        let (length, rates) = self.timeline.rates((self.plot_width() / 3.0) as u32);
+        let max_rate = rates.iter().map(|(_, rate)| *rate).fold(0.0, f64::max);
+        if max_rate <= 0.0 {
             return;
         }
-        let bottom = self.y + CHART;
-        let height = |rate: f64| bottom - (CHART - 4.0) * rate / most;
+        let bottom = self.y + CHART_HEIGHT;
+        let height = |rate: f64| bottom - (CHART_HEIGHT - 4.0) * rate / max_rate;
         let mut line = String::new();
         for (at, rate) in &rates {
             let (from, to, y) = (self.x(*at), self.x(at.after(length)), height(*rate));
             let step = if line.is_empty() { 'M' } else { 'L' };
-            put(&mut line, format_args!("{step}{from:.1} {y:.1}H{to:.1}"));
+            append(&mut line, format_args!("{step}{from:.1} {y:.1}H{to:.1}"));
         }
         let (from, to) = (
             self.x(rates[0].0),
             self.x(rates[rates.len() - 1].0.after(length)),
         );
-        put(
+        append(
             &mut self.bars,
             format_args!(
                 "<path class=\"area\" d=\"{line}V{bottom:.1}H{from:.1}Z\"/>\
@@ -108,44 +108,44 @@ impl<'a> Pen<'a> {
                  <path class=\"grid\" d=\"M{from:.1} {bottom:.1}H{to:.1}\"/>"
             ),
         );
-        self.name("commits/s", "name", self.y + CHART / 2.0);
-        let most = format!("up to {}", show_count(most));
-        self.name(&most, "small", self.y + CHART / 2.0 + 14.0);
+        self.lane_label("commits/s", "name", self.y + CHART_HEIGHT / 2.0);
+        let max_rate = format!("up to {}", format_count(max_rate));
+        self.lane_label(&max_rate, "small", self.y + CHART_HEIGHT / 2.0 + 14.0);
         self.y = bottom + 2.0 * GAP;
     }
 
-    fn name(&mut self, text: &str, class: &str, y: f64) {
+    fn lane_label(&mut self, text: &str, class: &str, y: f64) {
         let (x, text) = (LEFT - 10.0, escape(text));
-        put(
-            &mut self.names,
+        append(
+            &mut self.labels,
             format_args!("<text class=\"{class}\" x=\"{x}\" y=\"{y:.1}\">{text}</text>"),
         );
     }
 
     fn lane(&mut self, lane: Lane, track: &Track) {
-        let (told, own): (Vec<_>, Vec<_>) = track
+        let (reported, lifecycle): (Vec<_>, Vec<_>) = track
             .spans
             .iter()
             .partition(|s| s.kind == SpanKind::Reported);
         let (top, right) = (self.y, self.width - RIGHT);
-        put(
+        append(
             &mut self.bars,
             format_args!(
                 "<rect class=\"band\" x=\"{LEFT}\" y=\"{top:.1}\" width=\"{:.1}\" \
-                 height=\"{LANE}\"/>",
+                 height=\"{LANE_HEIGHT}\"/>",
                 right - LEFT
             ),
         );
-        self.name(&lane.name(), "name", top + LANE / 2.0 + 4.0);
-        for span in own {
-            self.bar(lane, span, top, LANE);
+        self.lane_label(&lane.name(), "name", top + LANE_HEIGHT / 2.0 + 4.0);
+        for span in lifecycle {
+            self.bar(lane, span, top, LANE_HEIGHT);
         }
-        self.y += LANE;
-        for row in rows(&told, self.timeline.end) {
+        self.y += LANE_HEIGHT;
+        for row in rows(&reported, self.timeline.end) {
             let y = self.y + 2.0;
             row.iter()
-                .for_each(|span| self.bar(lane, span, y, ROW - 2.0));
-            self.y += ROW;
+                .for_each(|span| self.bar(lane, span, y, ROW_HEIGHT - 2.0));
+            self.y += ROW_HEIGHT;
         }
         for mark in &track.marks {
             self.mark(lane, mark, top);
@@ -156,26 +156,26 @@ impl<'a> Pen<'a> {
     fn bar(&mut self, lane: Lane, span: &Span, y: f64, height: f64) {
         let end = span.end.unwrap_or(self.timeline.end);
         let (from, to) = (self.x(span.begin), self.x(end));
-        let wide = (to - from).max(BAR_MIN);
+        let bar_width = (to - from).max(MIN_BAR_WIDTH);
         let class = match (span.kind, lane) {
-            (SpanKind::Life, Lane::Server(_)) => "leader",
+            (SpanKind::Running, Lane::Server(_)) => "leader",
             (SpanKind::Reported, _) if span.name == "replay" => "replay",
             (kind, _) => kind.name(),
         };
-        let lasts = show_duration(end.since(span.begin));
-        let title = format!("{}: {}, {lasts}", lane.name(), span.name);
-        let title = self.title(&title, span.begin, &span.details);
-        put(
+        let duration = format_duration(end.since(span.begin));
+        let title = format!("{}: {}, {duration}", lane.name(), span.name);
+        let title = self.tooltip(&title, span.begin, &span.details);
+        append(
             &mut self.bars,
             format_args!(
                 "<g><title>{title}</title><rect class=\"{class}\" x=\"{from:.1}\" y=\"{y:.1}\" \
-                 width=\"{wide:.1}\" height=\"{height}\" rx=\"2\"/>"
+                 width=\"{bar_width:.1}\" height=\"{height}\" rx=\"2\"/>"
             ),
         );
-        if wide > LETTER * span.name.chars().count() as f64 + 8.0 {
-            let (x, y) = (from + wide / 2.0, y + height / 2.0 + 4.0);
+        if bar_width > CHAR_WIDTH * span.name.chars().count() as f64 + 8.0 {
+            let (x, y) = (from + bar_width / 2.0, y + height / 2.0 + 4.0);
             let name = escape(&span.name);
-            put(
+            append(
                 &mut self.bars,
                 format_args!("<text class=\"in\" x=\"{x:.1}\" y=\"{y:.1}\">{name}</text>"),
             );
@@ -185,20 +185,20 @@ impl<'a> Pen<'a> {
 
     fn mark(&mut self, lane: Lane, mark: &Mark, top: f64) {
         let title = format!("{}: {}", lane.name(), mark.name);
-        let title = self.title(&title, mark.at, &mark.details);
-        let (x, y) = (self.x(mark.at), top + LANE / 2.0);
+        let title = self.tooltip(&title, mark.at, &mark.details);
+        let (x, y) = (self.x(mark.at), top + LANE_HEIGHT / 2.0);
         let shape = match mark.kind {
             MarkKind::Kill => {
-                put(
+                append(
                     &mut self.bars,
                     format_args!("<path class=\"strike\" d=\"M{x:.1} {TOP}V"),
                 );
                 // Down to where the lanes will end.
-                self.bars.push_str(BOTTOM);
+                self.bars.push_str(BOTTOM_PLACEHOLDER);
                 self.bars.push_str("\"/>\n");
                 cross("x", x, y, 4.5)
             }
-            MarkKind::Death => cross("death", x, y, 3.5),
+            MarkKind::Failure => cross("death", x, y, 3.5),
             MarkKind::Rollback | MarkKind::Notice => {
                 let class = mark.kind.name();
                 let y = top - 1.0;
@@ -208,7 +208,7 @@ impl<'a> Pen<'a> {
                 )
             }
         };
-        put(
+        append(
             &mut self.marks,
             format_args!(
                 "<g><title>{title}</title><circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"8\" \
@@ -218,7 +218,7 @@ impl<'a> Pen<'a> {
     }
 
     /// What is shown of an event that is pointed at.
-    fn title(&self, text: &str, at: Moment, details: &Details) -> String {
+    fn tooltip(&self, text: &str, at: Timestamp, details: &Details) -> String {
         let at = at.since(self.timeline.begin).as_secs_f64();
         let mut lines = vec![text.to_owned(), format!("at {at:.4} s")];
         lines.extend(details.iter().map(|(name, value)| match value {
@@ -228,15 +228,15 @@ impl<'a> Pen<'a> {
         escape(&lines.join("\n"))
     }
 
-    fn times(&self, bottom: f64) -> String {
-        let whole = self.timeline.duration();
-        let step = tick(whole, (self.plot() / TICK) as u32);
+    fn time_axis(&self, bottom: f64) -> String {
+        let total = self.timeline.duration();
+        let step = tick_interval(total, (self.plot_width() / TICK_SPACING) as u32);
         let mut out = String::new();
         let mut at = std::time::Duration::ZERO;
-        while at <= whole {
+        while at <= total {
             let x = self.x(self.timeline.begin.after(at));
-            let (text, top) = (show_tick(at, step), TOP - 6.0);
-            put(
+            let (text, top) = (format_tick(at, step), TOP - 6.0);
+            append(
                 &mut out,
                 format_args!(
                     "<path class=\"grid\" d=\"M{x:.1} {top}V{bottom:.1}\"/>\
@@ -260,7 +260,7 @@ impl<'a> Pen<'a> {
             ("replay", "replays the log"),
             ("told", "else told by the process"),
         ] {
-            put(
+            append(
                 &mut out,
                 format_args!(
                     "<rect class=\"{class}\" x=\"{x:.1}\" y=\"{:.1}\" width=\"12\" height=\"10\" \
@@ -272,7 +272,7 @@ impl<'a> Pen<'a> {
             x += 17.0 + 5.6 * text.len() as f64 + 20.0;
         }
         out.push_str(&cross("x", x + 5.0, y - 4.0, 4.5));
-        put(
+        append(
             &mut out,
             format_args!(
                 "<text class=\"legend\" x=\"{:.1}\" y=\"{y:.1}\">kill -9</text>",
@@ -284,21 +284,23 @@ impl<'a> Pen<'a> {
 
     fn finish(self) -> String {
         let (width, bottom) = (self.width, self.y);
-        let height = bottom + LEGEND;
-        let times = self.times(bottom - GAP);
+        let height = bottom + LEGEND_HEIGHT;
+        let axis = self.time_axis(bottom - GAP);
         let legend = self.legend(bottom + 16.0);
-        let (title, sub) = split(&self.timeline.title);
-        let bars = self.bars.replace(BOTTOM, &format!("{:.1}", bottom - GAP));
-        let (marks, names) = (self.marks, self.names);
+        let (title, sub) = split_title(&self.timeline.title);
+        let bars = self
+            .bars
+            .replace(BOTTOM_PLACEHOLDER, &format!("{:.1}", bottom - GAP));
+        let (marks, labels) = (self.marks, self.labels);
         format!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" class=\"tl\" viewBox=\"0 0 {width} \
              {height:.0}\" width=\"{width}\" height=\"{height:.0}\">\n<style>\n{CSS}</style>\n\
              <rect class=\"paper\" width=\"100%\" height=\"100%\"/>\n\
              <g class=\"still\"><text class=\"title\" x=\"24\" y=\"30\">{title}</text>\
              <text class=\"sub\" x=\"24\" y=\"48\">{sub}</text></g>\n\
-             {times}{bars}{marks}\
+             {axis}{bars}{marks}\
              <g class=\"still\"><rect class=\"paper\" x=\"0\" y=\"{TOP}\" width=\"{}\" \
-             height=\"{:.1}\"/>{names}</g>\n{legend}</svg>\n",
+             height=\"{:.1}\"/>{labels}</g>\n{legend}</svg>\n",
             LEFT - 2.0,
             bottom - TOP
         )
@@ -306,10 +308,10 @@ impl<'a> Pen<'a> {
 }
 
 /// Stands for the end of the lanes, which is known last.
-const BOTTOM: &str = "\u{1}";
+const BOTTOM_PLACEHOLDER: &str = "\u{1}";
 
 /// The title, and what comes after its first colon.
-fn split(title: &str) -> (String, String) {
+fn split_title(title: &str) -> (String, String) {
     let (title, sub) = title.split_once(": ").unwrap_or((title, ""));
     (escape(title), escape(sub))
 }
@@ -325,22 +327,22 @@ fn cross(class: &str, x: f64, y: f64, arm: f64) -> String {
 /// Text between tags.
 pub(super) fn escape(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());
-    for letter in text.chars() {
-        match letter {
+    for character in text.chars() {
+        match character {
             '&' => safe.push_str("&amp;"),
             '<' => safe.push_str("&lt;"),
             '>' => safe.push_str("&gt;"),
             '"' => safe.push_str("&quot;"),
             // XML has no other control characters.
-            '\n' | '\t' => safe.push(letter),
-            letter if letter.is_control() => safe.push('\u{fffd}'),
-            letter => safe.push(letter),
+            '\n' | '\t' => safe.push(character),
+            character if character.is_control() => safe.push('\u{fffd}'),
+            character => safe.push(character),
         }
     }
     safe
 }
 
-fn put(out: &mut String, text: std::fmt::Arguments<'_>) {
+fn append(out: &mut String, text: std::fmt::Arguments<'_>) {
     // A string takes everything.
     let _ = out.write_fmt(text);
 }
@@ -351,9 +353,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everything_is_in_the_picture_and_every_tag_is_closed() {
-        let svg = picture(&example(), WIDTH);
-        for part in [
+    fn svg_contains_all_events_and_closes_all_tags() {
+        let svg = render(&example(), WIDTH);
+        for fraction in [
             "a &amp; b",
             "page server: term 1, 1.00 s",
             "station 1: recovery, 10.0 ms",
@@ -361,9 +363,9 @@ mod tests {
             "checkpoint",
             "commits/s",
         ] {
-            assert!(svg.contains(part), "{part}: {svg}");
+            assert!(svg.contains(fraction), "{fraction}: {svg}");
         }
-        assert!(!svg.contains(BOTTOM));
+        assert!(!svg.contains(BOTTOM_PLACEHOLDER));
         for tag in ["g", "text", "title", "svg", "style"] {
             let opened =
                 svg.matches(&format!("<{tag}>")).count() + svg.matches(&format!("<{tag} ")).count();
@@ -372,12 +374,12 @@ mod tests {
     }
 
     #[test]
-    fn a_run_without_a_duration_has_a_picture() {
-        let mut timeline = Timeline::new(String::new(), Moment::now());
-        assert!(picture(&timeline, WIDTH).contains("</svg>"));
+    fn zero_length_timeline_renders() {
+        let mut timeline = Timeline::new(String::new(), Timestamp::now());
+        assert!(render(&timeline, WIDTH).contains("</svg>"));
         let begin = timeline.begin;
         timeline.commit(begin, 1);
         timeline.finish(begin, "x".to_owned(), None);
-        assert!(!picture(&timeline, WIDTH).contains("NaN"));
+        assert!(!render(&timeline, WIDTH).contains("NaN"));
     }
 }

@@ -6,12 +6,12 @@
 //!                                            (two looks)└─► JSON
 //! ```
 
-mod heap;
-mod heap_lines;
-mod lines;
-mod model;
+mod heap_stats;
+mod heap_table;
+mod sampler;
 mod screen;
-mod watch;
+mod team_stats;
+mod team_table;
 
 use std::io::{IsTerminal, Write};
 use std::sync::mpsc::{self, Receiver};
@@ -21,14 +21,14 @@ use anyhow::Context;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
-use crate::observer::Target;
-use crate::units::{parse_duration, show_duration};
+use crate::observer::ObserverArgs;
+use crate::units::{format_duration, parse_duration};
 use crate::{Exit, output, signals};
-use heap::HeapView;
-use lines::{Line, LineKind};
-use model::Overview;
-use screen::Left;
-use watch::{Event, Look, Observer, Watch};
+use heap_stats::HeapView;
+use sampler::{Event, Observer, Sample, Sampler};
+use screen::ExitReason;
+use team_stats::TeamsView;
+use team_table::{Line, LineKind};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -45,15 +45,15 @@ tells them since each team began, or the page server, and so does that at a team
 Stations say four times a second what they did for a team, and once a second what else.";
 
 /// Stations tell no more often.
-const EVERY_MIN: Duration = Duration::from_millis(250);
+const MIN_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
     #[command(flatten)]
-    target: Target,
+    target: ObserverArgs,
     /// How often to look.
-    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_every)]
+    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_interval)]
     every: Duration,
     /// What to show.
     #[arg(long, value_enum, default_value_t)]
@@ -96,10 +96,10 @@ impl View {
     }
 
     /// The lines of what it shows.
-    fn lines(self, heap: &HeapView, teams: &Overview, commits: &[f64]) -> Vec<Line> {
+    fn lines(self, heap: &HeapView, teams: &TeamsView, commits: &[f64]) -> Vec<Line> {
         let mut shown = Vec::new();
         if self.shows_stations() {
-            shown.extend(heap_lines::lines(heap, commits));
+            shown.extend(heap_table::lines(heap, commits));
         }
         if self == Self::All {
             shown.push(Line {
@@ -108,7 +108,7 @@ impl View {
             });
         }
         if self.shows_teams() {
-            shown.extend(lines::lines(teams));
+            shown.extend(team_table::lines(teams));
         }
         shown
     }
@@ -120,93 +120,94 @@ struct Output<'a> {
     #[serde(flatten)]
     heap: &'a HeapView,
     #[serde(flatten)]
-    teams: &'a Overview,
+    teams: &'a TeamsView,
 }
 
-fn parse_every(text: &str) -> Result<Duration, String> {
-    let every = parse_duration(text)?;
-    if every < EVERY_MIN {
-        let least = show_duration(EVERY_MIN);
+fn parse_interval(text: &str) -> Result<Duration, String> {
+    let interval = parse_duration(text)?;
+    if interval < MIN_INTERVAL {
+        let minimum = format_duration(MIN_INTERVAL);
         return Err(format!(
-            "stations tell what they do every {least}; give at least that"
+            "stations tell what they do every {minimum}; give at least that"
         ));
     }
-    Ok(every)
+    Ok(interval)
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let address = options.target.address();
-    let mut wished = plurix::Options::default();
-    wished.credentials = options.target.credentials()?;
-    let mut observer = Observer::join(address.clone(), wished)?;
+    let mut config = plurix::Options::default();
+    config.credentials = options.target.credentials()?;
+    let mut observer = Observer::join(address.clone(), config)?;
     if options.once {
-        Printer::new(options).print(observer.look()?);
+        Printer::new(options).print(observer.sample()?);
         return Ok(Exit::Done);
     }
-    let (events, happened) = mpsc::channel();
+    let (events, receiver) = mpsc::channel();
     let stop = events.clone();
     signals::on_stop(move || {
         // It has ended already if nobody hears it.
         let _ = stop.send(Event::Stop);
     })?;
-    let _watch = Watch::begin(observer, options.every, events).context("cannot start a thread")?;
-    let left = if options.json || !std::io::stdout().is_terminal() {
-        print_all(Printer::new(options), &happened)
+    let _sampler =
+        Sampler::spawn(observer, options.every, events).context("cannot start a thread")?;
+    let reason = if options.json || !std::io::stdout().is_terminal() {
+        print_all(Printer::new(options), &receiver)
     } else {
-        screen::show(address.to_string(), options, &happened)
+        screen::show(address.to_string(), options, &receiver)
             .context("cannot draw on this terminal; try --once")?
     };
-    match left {
-        Left::By(exit) => Ok(exit),
-        Left::With(Event::Failed(error)) => Err(error.into()),
-        Left::With(_) => {
-            output::note("the page server has ended");
+    match reason {
+        ExitReason::User(exit) => Ok(exit),
+        ExitReason::Sampler(Event::Failed(error)) => Err(error.into()),
+        ExitReason::Sampler(_) => {
+            output::eprint_line("the page server has ended");
             Ok(Exit::Done)
         }
     }
 }
 
 /// Prints what is seen, until there is no more of it or nobody reads it.
-fn print_all(mut printer: Printer, happened: &Receiver<Event>) -> Left {
-    for event in happened {
+fn print_all(mut printer: Printer, receiver: &Receiver<Event>) -> ExitReason {
+    for event in receiver {
         match event {
-            Event::Seen(seen) => {
-                if !printer.print(*seen) {
-                    return Left::By(Exit::Done);
+            Event::Sample(sample) => {
+                if !printer.print(*sample) {
+                    return ExitReason::User(Exit::Done);
                 }
             }
-            Event::Stop => return Left::By(Exit::Interrupted),
-            Event::Ended | Event::Failed(_) => return Left::With(event),
+            Event::Stop => return ExitReason::User(Exit::Interrupted),
+            Event::ServerShutdown | Event::Failed(_) => return ExitReason::Sampler(event),
         }
     }
     // The watch has failed; what it printed says why.
-    Left::By(Exit::Failed)
+    ExitReason::User(Exit::Failed)
 }
 
 /// Writes looks to standard output.
 struct Printer {
-    in_json: bool,
+    as_json: bool,
     view: View,
-    before: Option<Look>,
+    previous: Option<Sample>,
 }
 
 impl Printer {
     fn new(options: &Options) -> Self {
         Self {
-            in_json: options.json,
+            as_json: options.json,
             view: options.view,
-            before: None,
+            previous: None,
         }
     }
 
     /// Returns whether anybody reads it.
-    fn print(&mut self, seen: Look) -> bool {
-        let before = self.before.as_ref();
-        let teams_before = before.map_or(&[][..], |look| &look.teams);
-        let teams = Overview::new(teams_before, &seen.teams);
-        let heap = HeapView::new(before.map(|look| &look.status), &seen.status);
+    fn print(&mut self, sample: Sample) -> bool {
+        let previous = self.previous.as_ref();
+        let previous_teams = previous.map_or(&[][..], |earlier| &earlier.teams);
+        let teams = TeamsView::new(previous_teams, &sample.teams);
+        let heap = HeapView::new(previous.map(|earlier| &earlier.status), &sample.status);
         let mut text = String::new();
-        if self.in_json {
+        if self.as_json {
             text += &serde_json::to_string(&Output {
                 heap: &heap,
                 teams: &teams,
@@ -214,7 +215,7 @@ impl Printer {
             .expect("numbers and names are JSON");
             text.push('\n');
         } else {
-            if before.is_some() {
+            if previous.is_some() {
                 text.push('\n');
             }
             for line in self.view.lines(&heap, &teams, &[]) {
@@ -222,7 +223,7 @@ impl Printer {
                 text.push('\n');
             }
         }
-        self.before = Some(seen);
+        self.previous = Some(sample);
         let mut out = std::io::stdout().lock();
         out.write_all(text.as_bytes())
             .and_then(|()| out.flush())

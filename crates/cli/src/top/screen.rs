@@ -14,55 +14,55 @@ use crossterm::terminal::{
 };
 use crossterm::{execute, queue};
 
-use super::heap::{HeapView, Sort};
-use super::lines::{Line, LineKind};
-use super::model::Overview;
-use super::watch::{Event, Look};
+use super::heap_stats::{HeapView, SortColumn};
+use super::sampler::{Event, Sample};
+use super::team_stats::TeamsView;
+use super::team_table::{Line, LineKind};
 use super::{Options, View};
 use crate::Exit;
-use crate::units::show_duration;
+use crate::units::format_duration;
 
 /// Keys are looked for at least so often, and what was seen is shown with as little delay.
 const TICK: Duration = Duration::from_millis(50);
 /// Looks whose commits a second are drawn.
-const DRAWN: usize = 40;
+const SPARKLINE_SAMPLES: usize = 40;
 
 /// What is on the screen.
 #[derive(Debug)]
 struct Screen {
     address: String,
-    every: Duration,
+    interval: Duration,
     view: View,
-    sort: Sort,
+    sort: SortColumn,
     is_reversed: bool,
-    before: Option<Box<Look>>,
+    previous: Option<Box<Sample>>,
     /// `None` until something was seen.
-    seen: Option<(HeapView, Overview)>,
+    stats: Option<(HeapView, TeamsView)>,
     lines: Option<Vec<Line>>,
     /// Commits a second at the last looks, the newest last.
     commits: VecDeque<f64>,
     /// How many lines are above the screen.
-    above: usize,
+    scroll_offset: usize,
 }
 
 /// How the screen was left.
 #[derive(Debug)]
-pub(super) enum Left {
-    By(Exit),
+pub(super) enum ExitReason {
+    User(Exit),
     /// By what the watch has come to.
-    With(Event),
+    Sampler(Event),
 }
 
 /// Puts the terminal back, whatever happens.
-struct Restore;
+struct TerminalGuard;
 
-impl Drop for Restore {
+impl Drop for TerminalGuard {
     fn drop(&mut self) {
-        restore();
+        restore_terminal();
     }
 }
 
-fn restore() {
+fn restore_terminal() {
     // If it does not work there is nobody to tell.
     let _ = execute!(io::stdout(), LeaveAlternateScreen, Show);
     let _ = disable_raw_mode();
@@ -73,36 +73,36 @@ pub(super) fn show(
     address: String,
     options: &Options,
     events: &Receiver<Event>,
-) -> io::Result<Left> {
+) -> io::Result<ExitReason> {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         // Else nobody could read it.
-        restore();
+        restore_terminal();
         print(panic);
     }));
-    let _restore = Restore;
+    let _guard = TerminalGuard;
     enable_raw_mode()?;
     execute!(io::stdout(), EnterAlternateScreen, Hide)?;
     Screen::new(address, options.every, options.view).run(events)
 }
 
 impl Screen {
-    fn new(address: String, every: Duration, view: View) -> Self {
+    fn new(address: String, interval: Duration, view: View) -> Self {
         Self {
             address,
-            every,
+            interval,
             view,
-            sort: Sort::default(),
+            sort: SortColumn::default(),
             is_reversed: false,
-            before: None,
-            seen: None,
+            previous: None,
+            stats: None,
             lines: None,
             commits: VecDeque::new(),
-            above: 0,
+            scroll_offset: 0,
         }
     }
 
-    fn run(mut self, events: &Receiver<Event>) -> io::Result<Left> {
+    fn run(mut self, events: &Receiver<Event>) -> io::Result<ExitReason> {
         let mut is_drawn = false;
         loop {
             if !std::mem::replace(&mut is_drawn, true) {
@@ -111,44 +111,44 @@ impl Screen {
             if event::poll(TICK)? {
                 is_drawn = false;
                 if let Input::Key(key) = event::read()?
-                    && let Some(exit) = self.press(key)
+                    && let Some(exit) = self.handle_key(key)
                 {
-                    return Ok(Left::By(exit));
+                    return Ok(ExitReason::User(exit));
                 }
             }
             match events.try_recv() {
-                Ok(Event::Seen(seen)) => {
-                    self.see(seen);
+                Ok(Event::Sample(sample)) => {
+                    self.update(sample);
                     is_drawn = false;
                 }
-                Ok(Event::Stop) => return Ok(Left::By(Exit::Interrupted)),
-                Ok(event) => return Ok(Left::With(event)),
+                Ok(Event::Stop) => return Ok(ExitReason::User(Exit::Interrupted)),
+                Ok(event) => return Ok(ExitReason::Sampler(event)),
                 Err(TryRecvError::Empty) => {}
                 // The watch has failed; what it printed says why.
-                Err(TryRecvError::Disconnected) => return Ok(Left::By(Exit::Failed)),
+                Err(TryRecvError::Disconnected) => return Ok(ExitReason::User(Exit::Failed)),
             }
         }
     }
 
-    fn see(&mut self, seen: Box<Look>) {
-        let before = self.before.as_deref();
-        let teams = before.map_or(&[][..], |look| &look.teams);
-        let teams = Overview::new(teams, &seen.teams);
-        let heap = HeapView::new(before.map(|look| &look.status), &seen.status);
-        if before.is_some() {
+    fn update(&mut self, sample: Box<Sample>) {
+        let previous = self.previous.as_deref();
+        let teams = previous.map_or(&[][..], |earlier| &earlier.teams);
+        let teams = TeamsView::new(teams, &sample.teams);
+        let heap = HeapView::new(previous.map(|earlier| &earlier.status), &sample.status);
+        if previous.is_some() {
             self.commits.push_back(heap.heap.recent.commits);
         }
-        if self.commits.len() > DRAWN {
+        if self.commits.len() > SPARKLINE_SAMPLES {
             self.commits.pop_front();
         }
-        self.seen = Some((heap, teams));
-        self.before = Some(seen);
-        self.arrange();
+        self.stats = Some((heap, teams));
+        self.previous = Some(sample);
+        self.layout();
     }
 
     /// Makes lines of what was seen.
-    fn arrange(&mut self) {
-        let Some((heap, teams)) = &mut self.seen else {
+    fn layout(&mut self) {
+        let Some((heap, teams)) = &mut self.stats else {
             return;
         };
         heap.sort(self.sort);
@@ -159,23 +159,27 @@ impl Screen {
     }
 
     /// Does what a key asks for; returns whether that is the end.
-    fn press(&mut self, key: KeyEvent) -> Option<Exit> {
+    fn handle_key(&mut self, key: KeyEvent) -> Option<Exit> {
         let is_control = key.modifiers.contains(KeyModifiers::CONTROL);
-        let below = self.lines.as_ref().map_or(0, Vec::len).saturating_sub(1);
+        let max_offset = self.lines.as_ref().map_or(0, Vec::len).saturating_sub(1);
         match key.code {
             KeyCode::Char('c') if is_control => return Some(Exit::Interrupted),
             KeyCode::Char('q') | KeyCode::Esc => return Some(Exit::Done),
-            KeyCode::Up | KeyCode::Char('k') => self.above = self.above.saturating_sub(1),
-            KeyCode::Down | KeyCode::Char('j') => self.above = (self.above + 1).min(below),
-            KeyCode::Home => self.above = 0,
+            KeyCode::Up | KeyCode::Char('k') => {
+                self.scroll_offset = self.scroll_offset.saturating_sub(1)
+            }
+            KeyCode::Down | KeyCode::Char('j') => {
+                self.scroll_offset = (self.scroll_offset + 1).min(max_offset)
+            }
+            KeyCode::Home => self.scroll_offset = 0,
             KeyCode::Char('v') | KeyCode::Tab => {
-                (self.view, self.above) = (self.view.next(), 0);
+                (self.view, self.scroll_offset) = (self.view.next(), 0);
             }
             KeyCode::Char('s') => self.sort = self.sort.next(),
             KeyCode::Char('r') => self.is_reversed = !self.is_reversed,
             _ => {}
         }
-        self.arrange();
+        self.layout();
         None
     }
 
@@ -184,13 +188,13 @@ impl Screen {
         let title = format!(
             "plurix top  {}, every {}; q quits, v view, s sort ({}), r reverse",
             self.address,
-            show_duration(self.every),
+            format_duration(self.interval),
             self.sort.name()
         );
         let mut rows = vec![title.bold(), String::new().stylize()];
         match &self.lines {
             None => rows.push("looking …".to_owned().stylize()),
-            Some(lines) => rows.extend(lines.iter().skip(self.above).map(styled)),
+            Some(lines) => rows.extend(lines.iter().skip(self.scroll_offset).map(styled)),
         }
         rows
     }
@@ -215,18 +219,18 @@ impl Screen {
 
 fn styled(line: &Line) -> StyledContent<String> {
     let style = match line.kind {
-        LineKind::Team => ContentStyle::new().bold().cyan(),
-        LineKind::Head => ContentStyle::new().dim(),
+        LineKind::Title => ContentStyle::new().bold().cyan(),
+        LineKind::Header => ContentStyle::new().dim(),
         LineKind::Missing => ContentStyle::new().red(),
-        LineKind::Fine | LineKind::Plain => ContentStyle::new(),
+        LineKind::Normal | LineKind::Plain => ContentStyle::new(),
     };
     style.apply(line.text.clone())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::heap::tests::status;
-    use super::super::model::tests::looks;
+    use super::super::heap_stats::tests::status;
+    use super::super::team_stats::tests::samples;
     use super::*;
 
     fn screen() -> Screen {
@@ -238,12 +242,12 @@ mod tests {
     }
 
     /// Two looks at a team, and at a heap with two stations.
-    fn seen() -> [Box<Look>; 2] {
-        let [before, now] = looks();
-        let look = |status, teams| Box::new(Look { status, teams });
+    fn test_samples() -> [Box<Sample>; 2] {
+        let [previous, now] = samples();
+        let sample = |status, teams| Box::new(Sample { status, teams });
         [
-            look(status(10, [0, 40], 0), before),
-            look(status(12, [20, 50], 0), now),
+            sample(status(10, [0, 40], 0), previous),
+            sample(status(12, [20, 50], 0), now),
         ]
     }
 
@@ -254,11 +258,11 @@ mod tests {
     }
 
     #[test]
-    fn a_team_is_drawn_below_where_it_was_seen() {
+    fn team_table_is_drawn_below_the_title() {
         let mut screen = screen();
         assert!(rows(&screen)[2].contains("looking"));
-        for seen in seen() {
-            screen.see(seen);
+        for sample in test_samples() {
+            screen.update(sample);
         }
         assert_eq!(
             rows(&screen),
@@ -275,10 +279,12 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_have_no_room_are_reached_by_keys() {
+    fn keys_scroll_the_output() {
         let mut screen = screen();
-        seen().into_iter().for_each(|seen| screen.see(seen));
-        let press = |screen: &mut Screen, code: KeyCode| screen.press(KeyEvent::from(code));
+        test_samples()
+            .into_iter()
+            .for_each(|sample| screen.update(sample));
+        let press = |screen: &mut Screen, code: KeyCode| screen.handle_key(KeyEvent::from(code));
         for _ in 0..2 {
             assert_eq!(press(&mut screen, KeyCode::Down), None);
         }
@@ -292,10 +298,13 @@ mod tests {
     }
 
     #[test]
-    fn keys_choose_what_is_shown_and_in_which_order() {
+    fn keys_select_view_and_sort_order() {
         let mut screen = screen();
-        seen().into_iter().for_each(|seen| screen.see(seen));
-        let press = |screen: &mut Screen, key| screen.press(KeyEvent::from(KeyCode::Char(key)));
+        test_samples()
+            .into_iter()
+            .for_each(|sample| screen.update(sample));
+        let press =
+            |screen: &mut Screen, key| screen.handle_key(KeyEvent::from(KeyCode::Char(key)));
         for _ in 0..2 {
             assert_eq!(press(&mut screen, 'v'), None);
         }
@@ -314,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_end_it() {
+    fn quit_keys_exit() {
         let control_c = KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL);
         for (key, exit) in [
             (KeyEvent::from(KeyCode::Char('q')), Some(Exit::Done)),
@@ -322,7 +331,7 @@ mod tests {
             (control_c, Some(Exit::Interrupted)),
             (KeyEvent::from(KeyCode::Char('c')), None),
         ] {
-            assert_eq!(screen().press(key), exit, "{key:?}");
+            assert_eq!(screen().handle_key(key), exit, "{key:?}");
         }
     }
 }

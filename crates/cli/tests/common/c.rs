@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-use super::errors;
+use super::stderr_text;
 
 /// Compiles `source` with `-DPLURIX` and links it with Plurix. Reports a skip and returns `None`
 /// if there is no C compiler.
@@ -13,13 +13,13 @@ pub(crate) fn compile_job(source: &Path, program: &Path) -> Option<()> {
     plurix_skip::require_program("cc", &["--version"]).then_some(())?;
     let flags = PREFIX.get_or_init(install).join("lib/plurix.flags");
     let flags = format!("@{}", flags.display());
-    succeed(cc(source, program).args(["-DPLURIX", &flags]));
+    assert_succeeds(cc(source, program).args(["-DPLURIX", &flags]));
     Some(())
 }
 
 /// Compiles `source` without Plurix.
 pub(crate) fn compile_native(source: &Path, program: &Path) {
-    succeed(cc(source, program).arg("-pthread"));
+    assert_succeeds(cc(source, program).arg("-pthread"));
 }
 
 fn cc(source: &Path, program: &Path) -> Command {
@@ -33,12 +33,16 @@ fn install() -> PathBuf {
     let arguments = "xtask install-c --profile dev --with-workspace --prefix";
     let mut command = Command::new(env!("CARGO"));
     command.args(arguments.split(' ')).arg(&prefix);
-    succeed(command.current_dir(env!("CARGO_MANIFEST_DIR")));
+    assert_succeeds(command.current_dir(env!("CARGO_MANIFEST_DIR")));
     prefix
 }
 
 #[track_caller]
-fn succeed(command: &mut Command) {
+fn assert_succeeds(command: &mut Command) {
     let output = command.output().unwrap();
-    assert!(output.status.success(), "{command:?}: {}", errors(&output));
+    assert!(
+        output.status.success(),
+        "{command:?}: {}",
+        stderr_text(&output)
+    );
 }

@@ -7,12 +7,12 @@ use plurix::{Options, Ptr, Result, Station};
 
 use super::wait_for;
 
-const CELLS_A_PAGE: usize = 512;
+const CELLS_PER_PAGE: usize = 512;
 /// All pages of the cells. The later ones change never, so that the oldest image serves them.
 const PAGES: usize = 64;
 const CHANGING_PAGES: u64 = 24;
 /// Cells that one change writes to.
-const CELLS_A_CHANGE: u64 = 4;
+const CELLS_PER_CHANGE: u64 = 4;
 
 /// The cells; the first one counts the changes.
 pub(crate) struct Ledger {
@@ -25,7 +25,7 @@ impl Ledger {
     /// gone at once.
     pub(crate) fn join(address: &str) -> Result<Self> {
         let mut options = Options::default();
-        options.patience = Duration::ZERO;
+        options.connect_timeout = Duration::ZERO;
         let mut station = Station::join(&address.parse().unwrap(), options)?;
         let cells = station.transaction(|tx| {
             if let Ok(cells) = tx.root("ledger") {
@@ -43,13 +43,13 @@ impl Ledger {
         self.station.transaction(|tx| {
             let cells = tx.get_mut(self.cells)?;
             let number = cells[0] + 1;
-            change(cells, number);
+            apply_change(cells, number);
             Ok(number)
         })
     }
 
     /// Makes changes until so many were made in all.
-    pub(crate) fn change_through(&mut self, number: u64) {
+    pub(crate) fn change_until(&mut self, number: u64) {
         while self.change().unwrap() < number {}
     }
 
@@ -60,11 +60,11 @@ impl Ledger {
         let cells = self
             .station
             .transaction(|tx| Ok(tx.get(self.cells)?.to_vec()))?;
-        let wrong = cells
+        let mismatch = cells
             .iter()
             .zip(expected(cells[0]))
             .position(|(a, b)| *a != b);
-        assert_eq!(wrong, None, "a cell is not as after change {}", cells[0]);
+        assert_eq!(mismatch, None, "a cell is not as after change {}", cells[0]);
         Ok(cells[0])
     }
 }
@@ -83,10 +83,10 @@ pub(crate) fn wait_for_checkpoint(address: &str) {
     });
 }
 
-fn change(cells: &mut [u64], number: u64) {
-    for draw in 0..CELLS_A_CHANGE {
-        let cell = mix(number, draw) % (CHANGING_PAGES * CELLS_A_PAGE as u64);
-        cells[cell as usize] ^= mix(number, draw + CELLS_A_CHANGE);
+fn apply_change(cells: &mut [u64], number: u64) {
+    for draw in 0..CELLS_PER_CHANGE {
+        let cell = mix(number, draw) % (CHANGING_PAGES * CELLS_PER_PAGE as u64);
+        cells[cell as usize] ^= mix(number, draw + CELLS_PER_CHANGE);
     }
     cells[0] = number;
 }
@@ -95,10 +95,10 @@ fn change(cells: &mut [u64], number: u64) {
 fn expected(changes: u64) -> Vec<u64> {
     let mut cells: Vec<u64> = (0..)
         .map(|cell| mix(7, cell))
-        .take(PAGES * CELLS_A_PAGE)
+        .take(PAGES * CELLS_PER_PAGE)
         .collect();
     cells[0] = 0;
-    (1..=changes).for_each(|number| change(&mut cells, number));
+    (1..=changes).for_each(|number| apply_change(&mut cells, number));
     cells
 }
 

@@ -9,7 +9,7 @@ pub(crate) mod http;
 pub(crate) mod ledger;
 pub(crate) mod namespace;
 pub(crate) mod network;
-pub(crate) mod program;
+pub(crate) mod workload;
 
 use std::fs;
 use std::io::{self, BufRead, BufReader, Read};
@@ -23,7 +23,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 /// What must come comes much sooner; this only ends a test that has failed.
-pub(crate) const LIMIT: Duration = Duration::from_secs(60);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Where the command is.
 pub(crate) const PLURIX: &str = env!("CARGO_BIN_EXE_plurix");
@@ -61,7 +61,11 @@ pub(crate) fn json(arguments: &str) -> Value {
 /// As [`json`], of a command that was made elsewhere.
 pub(crate) fn json_of(mut command: Command) -> Value {
     let output = command.output().unwrap();
-    assert!(output.status.success(), "{command:?}: {}", errors(&output));
+    assert!(
+        output.status.success(),
+        "{command:?}: {}",
+        stderr_text(&output)
+    );
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
@@ -76,14 +80,14 @@ pub(crate) fn stations(address: &str) -> Vec<(u64, u64)> {
         .collect()
 }
 
-pub(crate) fn errors(output: &Output) -> String {
+pub(crate) fn stderr_text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 /// Whether the command failed with `code` and one line of error that names all of `parts`.
 #[track_caller]
 pub(crate) fn assert_fails(output: &Output, code: i32, parts: &[&str]) {
-    let errors = errors(output);
+    let errors = stderr_text(output);
     assert_eq!(output.status.code(), Some(code), "{errors}");
     let line = errors
         .lines()
@@ -96,23 +100,23 @@ pub(crate) fn assert_fails(output: &Output, code: i32, parts: &[&str]) {
     assert!(!errors.contains("panicked"), "{errors}");
 }
 
-/// Waits until `done` returns something.
+/// Waits until `poll` returns something.
 #[track_caller]
-pub(crate) fn wait_for<T>(what: &str, mut done: impl FnMut() -> Option<T>) -> T {
+pub(crate) fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let begin = Instant::now();
     loop {
-        if let Some(value) = done() {
+        if let Some(value) = poll() {
             return value;
         }
-        assert!(begin.elapsed() < LIMIT, "{what} has not come");
+        assert!(begin.elapsed() < WAIT_TIMEOUT, "{what} has not come");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
 /// Waits until it is so.
 #[track_caller]
-pub(crate) fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
-    wait_for(what, || is_so().then_some(()));
+pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    wait_for(what, || condition().then_some(()));
 }
 
 /// Runs the cases of a test concurrently, because they mostly wait for timeouts.
@@ -142,7 +146,7 @@ pub(crate) fn join(address: &str) -> Station {
 }
 
 /// The line of a page server in `dir`, on a Unix socket beside it.
-pub(crate) fn server_line(dir: &Path) -> String {
+pub(crate) fn server_args(dir: &Path) -> String {
     let dir = dir.display();
     format!("page-server --dir {dir} --listen unix:{dir}.socket")
 }
@@ -176,34 +180,34 @@ impl Member {
     }
 
     /// Starts one and waits until it says, in JSON, that it is ready.
-    pub(crate) fn ready(arguments: &str) -> (Self, Value) {
-        Self::ready_of(plurix(arguments))
+    pub(crate) fn start_ready(arguments: &str) -> (Self, Value) {
+        Self::spawn_ready(plurix(arguments))
     }
 
     /// As [`ready`](Self::ready), of a command that was made elsewhere.
-    pub(crate) fn ready_of(mut command: Command) -> (Self, Value) {
+    pub(crate) fn spawn_ready(mut command: Command) -> (Self, Value) {
         command.arg("--json");
         let mut member = Self::spawn(command);
-        let ready = member.says();
+        let ready = member.next_json();
         (member, ready)
     }
 
     /// The next thing that it says, in JSON.
-    pub(crate) fn says(&mut self) -> Value {
+    pub(crate) fn next_json(&mut self) -> Value {
         let mut line = String::new();
         self.stdout.read_line(&mut line).unwrap();
-        let said = serde_json::from_str(&line);
-        said.unwrap_or_else(|_| panic!("it said '{line}': {}", self.errors()))
+        let parsed = serde_json::from_str(&line);
+        parsed.unwrap_or_else(|_| panic!("it said '{line}': {}", self.read_stderr()))
     }
 
     /// A page server in `dir`, on a Unix socket beside it, with the address for joining it.
-    pub(crate) fn server(dir: &Path, more: &str) -> (Self, String) {
-        let (member, _) = Self::ready(&format!("{} {more}", server_line(dir)));
+    pub(crate) fn server(dir: &Path, extra_args: &str) -> (Self, String) {
+        let (member, _) = Self::start_ready(&format!("{} {extra_args}", server_args(dir)));
         (member, format!("unix:{}.socket", dir.display()))
     }
 
     /// Leaves hardly any room for what nobody reads.
-    pub(crate) fn narrow_output(&self) {
+    pub(crate) fn shrink_stdout_pipe(&self) {
         rustix::pipe::fcntl_setpipe_size(self.stdout.get_ref(), 4096).unwrap();
     }
 
@@ -230,33 +234,33 @@ impl Member {
     }
 
     /// Whether it has ended.
-    pub(crate) fn has_ended(&mut self) -> bool {
+    pub(crate) fn has_exited(&mut self) -> bool {
         self.child.try_wait().unwrap().is_some()
     }
 
-    /// Ends it by a signal; returns the same as [`end`](Self::end).
-    pub(crate) fn end_by(self, signal: Signal) -> (Option<i32>, String) {
+    /// Ends it by a signal; returns the same as [`wait`](Self::wait).
+    pub(crate) fn stop_with(self, signal: Signal) -> (Option<i32>, String) {
         self.signal(signal);
-        self.end()
+        self.wait()
     }
 
     /// Waits for its end; returns its exit code and what it wrote to standard error.
-    pub(crate) fn end(mut self) -> (Option<i32>, String) {
+    pub(crate) fn wait(mut self) -> (Option<i32>, String) {
         let status = wait_for("the end of a process", || self.child.try_wait().unwrap());
-        (status.code(), self.errors())
+        (status.code(), self.read_stderr())
     }
 
     /// Waits for its success; returns what it wrote to standard output and to standard error.
-    pub(crate) fn end_with_output(mut self) -> (String, String) {
+    pub(crate) fn wait_with_output(mut self) -> (String, String) {
         let status = wait_for("the end of a process", || self.child.try_wait().unwrap());
-        let errors = self.errors();
+        let errors = self.read_stderr();
         assert!(status.success(), "{errors}");
         let mut text = String::new();
         self.stdout.read_to_string(&mut text).unwrap();
         (text, errors)
     }
 
-    fn errors(&mut self) -> String {
+    fn read_stderr(&mut self) -> String {
         let mut text = String::new();
         let stderr = self.child.stderr.as_mut().unwrap();
         stderr.read_to_string(&mut text).unwrap();
@@ -276,43 +280,43 @@ impl Drop for Member {
 /// beside which there is no Unix socket, so that what is said goes by TLS.
 pub(crate) fn issue_keys() -> (TempDir, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
-    let place = dir.path().join("authority");
-    json(&format!("keys init {} --json", place.display()));
-    let node = issue(&place, "node-1", "--host 0.0.0.0");
+    let authority = dir.path().join("authority");
+    json(&format!("keys init {} --json", authority.display()));
+    let node = issue_machine_keys(&authority, "node-1", "--host 0.0.0.0");
     (dir, node)
 }
 
 /// The keys of another machine.
-pub(crate) fn issue(authority: &Path, name: &str, more: &str) -> PathBuf {
+pub(crate) fn issue_machine_keys(authority: &Path, name: &str, extra_args: &str) -> PathBuf {
     let authority_text = authority.display();
     json(&format!(
-        "keys issue {authority_text} --name {name} {more} --json"
+        "keys issue {authority_text} --name {name} {extra_args} --json"
     ));
     authority.join(name)
 }
 
 /// The processes that `supervisor` started and that live, with what they are.
 pub(crate) fn members_of(supervisor: Pid) -> Vec<(Pid, String)> {
-    let mark = format!("--supervisor={}", supervisor.as_raw_nonzero());
+    let marker = format!("--supervisor={}", supervisor.as_raw_nonzero());
     let processes = fs::read_dir("/proc").unwrap().filter_map(|entry| {
         let path = entry.ok()?.path();
         let pid = Pid::from_raw(path.file_name()?.to_str()?.parse().ok()?)?;
         let line = fs::read(path.join("cmdline")).ok()?;
         let line = String::from_utf8_lossy(&line).replace('\0', " ");
-        line.contains(&mark).then_some((pid, line))
+        line.contains(&marker).then_some((pid, line))
     });
     processes.collect()
 }
 
 /// The path of a file with `text` in `dir`.
-pub(crate) fn file(dir: &Path, name: &str, text: &[u8]) -> PathBuf {
+pub(crate) fn write_file(dir: &Path, name: &str, text: &[u8]) -> PathBuf {
     let path = dir.join(name);
     fs::write(&path, text).unwrap();
     path
 }
 
 /// Changes a bit of a file, in the byte that `at` chooses.
-pub(crate) fn flip(file: &Path, at: impl FnOnce(&[u8]) -> usize) {
+pub(crate) fn flip_bit(file: &Path, at: impl FnOnce(&[u8]) -> usize) {
     let mut bytes = fs::read(file).unwrap();
     let at = at(&bytes);
     bytes[at] ^= 0x10;
@@ -320,12 +324,12 @@ pub(crate) fn flip(file: &Path, at: impl FnOnce(&[u8]) -> usize) {
 }
 
 /// Copies a directory as `cp -r` does: file by file, and what vanishes meanwhile is left out.
-pub(crate) fn copy_all(from: &Path, to: &Path) {
+pub(crate) fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir(to).unwrap();
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
         let (path, copy) = (entry.path(), to.join(entry.file_name()));
         if path.is_dir() {
-            copy_all(&path, &copy);
+            copy_dir(&path, &copy);
             continue;
         }
         match fs::copy(path, copy) {

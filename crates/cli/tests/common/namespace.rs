@@ -15,19 +15,19 @@ pub(crate) struct Namespace(plurix_chaos::namespace::Namespace);
 impl Namespace {
     /// A new namespace, or `None` if the test must be skipped.
     pub(crate) fn new(kind: Kind) -> Option<Self> {
-        let made = plurix_chaos::namespace::Namespace::new(kind);
-        plurix_skip::or_skip("namespaces", made).map(Self)
+        let result = plurix_chaos::namespace::Namespace::new(kind);
+        plurix_skip::or_skip("namespaces", result).map(Self)
     }
 
     /// The network of another machine, joined to this one by a link, or `None` if the test must be skipped.
-    pub(crate) fn joined(&self, number: usize) -> Option<Self> {
-        plurix_skip::or_skip("veth", self.0.joined(number)).map(Self)
+    pub(crate) fn add_node(&self, number: usize) -> Option<Self> {
+        plurix_skip::or_skip("veth", self.0.add_node(number)).map(Self)
     }
 
     /// A new network namespace whose `uplink` is connected to `device` in this one, or `None` if
     /// the test must be skipped.
-    pub(crate) fn linked(&self, device: &str) -> Option<Self> {
-        plurix_skip::or_skip("veth", self.0.linked(device)).map(Self)
+    pub(crate) fn add_veth_peer(&self, device: &str) -> Option<Self> {
+        plurix_skip::or_skip("veth", self.0.add_veth_peer(device)).map(Self)
     }
 
     /// The idle process that keeps the namespace alive.
@@ -57,7 +57,7 @@ impl Namespace {
 
     /// Runs a program inside, which must succeed.
     #[track_caller]
-    pub(crate) fn does(&self, program: &str, arguments: &str) {
+    pub(crate) fn run(&self, program: &str, arguments: &str) {
         self.0.run(program, arguments).unwrap();
     }
 

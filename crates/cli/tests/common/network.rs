@@ -20,7 +20,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use super::namespace::{Kind, Namespace};
-use super::{LIMIT, issue, json, wait_until};
+use super::{WAIT_TIMEOUT, issue_machine_keys, json, wait_until};
 
 const SWITCH_IP: &str = "10.78.0.254";
 
@@ -54,10 +54,10 @@ impl Network {
         let authority = dir.path().join("authority");
         json(&format!("keys init {} --json", authority.display()));
         let host = |namespace: Namespace, name: &str, ip: String, device: &str| {
-            namespace.does("ip", "link set lo up");
-            namespace.does("ip", &format!("addr add {ip}/24 dev {device}"));
-            namespace.does("ip", &format!("link set {device} up"));
-            let keys = issue(&authority, name, &format!("--host {ip}"));
+            namespace.run("ip", "link set lo up");
+            namespace.run("ip", &format!("addr add {ip}/24 dev {device}"));
+            namespace.run("ip", &format!("link set {device} up"));
+            let keys = issue_machine_keys(&authority, name, &format!("--host {ip}"));
             Host {
                 namespace,
                 ip,
@@ -65,12 +65,12 @@ impl Network {
             }
         };
         // Without a fixed address, a bridge changes its own when a port is detached.
-        switch.does("ip", "link set bridge0 address 02:00:00:00:00:fe");
+        switch.run("ip", "link set bridge0 address 02:00:00:00:00:fe");
         let mut hosts = Vec::new();
         for number in 0..count {
-            let namespace = switch.linked(&format!("port{number}"))?;
+            let namespace = switch.add_veth_peer(&format!("port{number}"))?;
             // Without ARP, a detached host cannot reach the bridge's own address through its port.
-            switch.does(
+            switch.run(
                 "ip",
                 &format!("link set port{number} arp off master bridge0 up"),
             );
@@ -217,7 +217,7 @@ impl Host {
         self.signal_all(Signal::STOP);
         let start = Instant::now();
         // This runs in `drop`, so it gives up without a panic.
-        while !self.signal_all(Signal::KILL).is_empty() && start.elapsed() < LIMIT {
+        while !self.signal_all(Signal::KILL).is_empty() && start.elapsed() < WAIT_TIMEOUT {
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -232,7 +232,7 @@ impl Host {
     }
 
     fn ip(&self, arguments: &str) {
-        self.namespace.does("ip", arguments);
+        self.namespace.run("ip", arguments);
     }
 }
 

@@ -11,7 +11,7 @@ use clap::Parser;
 use plurix::net::Credentials;
 use plurix::{Options, Station};
 use plurix_apps::AppCommand;
-use plurix_apps::team::Places;
+use plurix_apps::team::Placement;
 use serde_json::Value;
 
 use super::sshd::{Cluster, HOSTS};
@@ -38,14 +38,14 @@ fn undisturbed(iterations: u64) -> Option<Value> {
 }
 
 /// Runs one scenario, checks the result and the surviving hosts, and prints the times.
-fn survive(scenario: Scenario, iterations: u64) -> Value {
+fn run_scenario(scenario: Scenario, iterations: u64) -> Value {
     let cluster = Cluster::start(None).unwrap();
     let network = &cluster.network;
     let line = format!("--dir job {JACOBI} {iterations}");
-    let is_over = AtomicBool::new(false);
-    let begun = Instant::now();
+    let is_done = AtomicBool::new(false);
+    let started = Instant::now();
     let (summary, crashed, changes) = std::thread::scope(|scope| {
-        let observer = scope.spawn(|| observe(&cluster, iterations, &is_over));
+        let observer = scope.spawn(|| observe(&cluster, iterations, &is_done));
         let driver = scope.spawn(|| {
             let mut run = cluster.run(network.host(scenario.launcher), &line);
             sleep(scenario.delay);
@@ -57,7 +57,7 @@ fn survive(scenario: Scenario, iterations: u64) -> Value {
             (run.summary(), crashed)
         });
         let result = driver.join();
-        is_over.store(true, Ordering::Relaxed);
+        is_done.store(true, Ordering::Relaxed);
         let (summary, crashed) = result.unwrap_or_else(|_| panic!("{scenario:?} failed"));
         (summary, crashed, observer.join().unwrap())
     });
@@ -71,7 +71,7 @@ fn survive(scenario: Scenario, iterations: u64) -> Value {
     let show = |time: Option<Duration>| time.map_or("-".to_owned(), |it| format!("{it:.2?}"));
     println!(
         "{scenario:?}: first phase after {}, progress resumed {} after the crash",
-        show(changes.first().map(|at| *at - begun)),
+        show(changes.first().map(|at| *at - started)),
         show(resumed.map(|pair| pair[1] - crashed)),
     );
     summary
@@ -79,19 +79,19 @@ fn survive(scenario: Scenario, iterations: u64) -> Value {
 
 /// Joins the job from the switch, and returns the times at which its phase count changed. Teams
 /// publish that count every 100 ms.
-fn observe(cluster: &Cluster, iterations: u64, is_over: &AtomicBool) -> Vec<Instant> {
+fn observe(cluster: &Cluster, iterations: u64, is_done: &AtomicBool) -> Vec<Instant> {
     #[derive(Parser)]
-    struct Line {
+    struct CommandLine {
         #[command(subcommand)]
         app: AppCommand,
     }
     let namespace = File::open(cluster.network.switch().namespace_path()).unwrap();
     rustix::thread::move_into_link_name_space(namespace.as_fd(), None).unwrap();
     let line = format!("plurix jacobi --iterations {iterations}");
-    let app = Line::parse_from(line.split(' ')).app;
-    let mut app = app.into_app(Places::new(HOSTS as u32)).unwrap();
+    let app = CommandLine::parse_from(line.split(' ')).app;
+    let mut app = app.into_app(Placement::new(HOSTS as u32)).unwrap();
     let (mut changes, mut done, mut station) = (Vec::new(), 0, None);
-    while !is_over.load(Ordering::Relaxed) {
+    while !is_done.load(Ordering::Relaxed) {
         sleep(Duration::from_millis(20));
         station = station.or_else(|| join(cluster));
         let Some(joined) = &mut station else {
@@ -117,7 +117,7 @@ fn join(cluster: &Cluster) -> Option<Station> {
         let mut options = Options::default();
         options.credentials = Credentials::from_dir(Path::new(keys)).ok()?;
         (options.observer, options.join_timeout) = (true, Duration::ZERO);
-        options.patience = Duration::from_secs(2);
+        options.connect_timeout = Duration::from_secs(2);
         Station::join(&address.parse().ok()?, options).ok()
     })
 }
@@ -164,7 +164,7 @@ fn a_job_survives_any_host_at_any_moment() {
             delay: duration.mul_f64(fraction),
         };
         print!("seed {seed}, ");
-        let summary = survive(scenario, iterations);
+        let summary = run_scenario(scenario, iterations);
         assert_eq!(summary["facts"]["checksum"], expected["facts"]["checksum"]);
     }
 }

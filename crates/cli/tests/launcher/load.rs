@@ -30,8 +30,8 @@ fn on_host<T: Send>(host: &Host, open: impl FnOnce() -> T + Send) -> T {
 /// Keeps twice as many threads busy as there are CPUs, and saturates every link in both directions.
 /// Returns the megabits per second that the bulk streams achieved on an average link.
 fn load(hosts: &[Host], duration: Duration) -> f64 {
-    let is_over = AtomicBool::new(false);
-    let is_running = || !is_over.load(Ordering::Relaxed);
+    let is_done = AtomicBool::new(false);
+    let is_running = || !is_done.load(Ordering::Relaxed);
     let bytes: u64 = scope(|scope| {
         let mut receivers = Vec::new();
         for stream in 0..hosts.len() * STREAMS_PER_HOST {
@@ -47,7 +47,7 @@ fn load(hosts: &[Host], duration: Duration) -> f64 {
             scope.spawn(|| while is_running() {});
         }
         sleep(duration);
-        is_over.store(true, Ordering::Relaxed);
+        is_done.store(true, Ordering::Relaxed);
         receivers.into_iter().map(|it| it.join().unwrap()).sum()
     });
     bytes as f64 * 8e-6 / duration.as_secs_f64() / hosts.len() as f64

@@ -16,12 +16,12 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::NamedTempFile;
 
-use crate::common::{file, wait_for, wait_until};
+use crate::common::{wait_for, wait_until, write_file};
 
 /// A team that is small enough for a busy machine. The iteration count follows.
 const JACOBI: &str = "jacobi --side 64 --json --iterations";
 /// Deadline for a run, including recovery from faults.
-const RUN_LIMIT: Duration = Duration::from_secs(180);
+const RUN_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A launcher process whose output can be read while it runs.
 struct Launcher {
@@ -60,12 +60,12 @@ impl Launcher {
     /// Waits for the exit code, which is `None` after a signal.
     #[track_caller]
     fn wait(&mut self) -> Option<i32> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             if let Some(status) = self.child.try_wait().unwrap() {
                 return status.code();
             }
-            assert!(begun.elapsed() < RUN_LIMIT, "it hangs: {}", self.log());
+            assert!(started.elapsed() < RUN_TIMEOUT, "it hangs: {}", self.log());
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -119,7 +119,7 @@ fn start_long_job(start: impl Fn(&str) -> Launcher) -> (Launcher, String) {
 
 /// Creates an executable shell script.
 fn script(dir: &Path, name: &str, body: &str) -> PathBuf {
-    let path = file(dir, name, format!("#!/bin/sh\n{body}\n").as_bytes());
+    let path = write_file(dir, name, format!("#!/bin/sh\n{body}\n").as_bytes());
     fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
     path
 }

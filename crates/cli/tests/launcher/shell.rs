@@ -68,7 +68,7 @@ fn options_that_cannot_work_on_several_hosts_are_refused() {
 }
 
 #[test]
-fn unusable_hosts_are_named_and_only_a_minority_is_tolerated() {
+fn unusable_hosts_are_reported_and_only_a_minority_is_tolerated() {
     let hosts = Hosts::new();
     let mut run = hosts.run(&format!("--hosts a,down,vax {JACOBI} 10"));
     assert_eq!(run.wait(), Some(1));
@@ -118,7 +118,7 @@ fn a_job_survives_its_launcher_and_its_agents() {
 }
 
 #[test]
-fn a_job_that_finished_without_a_launcher_is_collected_from_other_hosts() {
+fn job_finished_without_launcher_is_collected_from_other_hosts() {
     let hosts = Hosts::new();
     let start = |line: &str| hosts.run(&format!("--hosts a,b,c --failure-timeout 1s {line}"));
     let (first, line) = start_long_job(start);

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::{JACOBI, Launcher, assert_clean, path_with, start_long_job};
 use crate::common::network::{Host, Network};
-use crate::common::{PLURIX, file, wait_until};
+use crate::common::{PLURIX, wait_until, write_file};
 
 const NODES: usize = 4;
 
@@ -48,8 +48,8 @@ impl Slurm {
             config += &format!("NodeName=node{number} NodeAddr={} CPUs=1\n", host.ip);
         }
         config += "PartitionName=all Nodes=ALL Default=YES State=UP\n";
-        file(&path, "slurm.conf", config.as_bytes());
-        let key = file(&path, "munge.key", &[7; 32]);
+        write_file(&path, "slurm.conf", config.as_bytes());
+        let key = write_file(&path, "munge.key", &[7; 32]);
         fs::set_permissions(key, fs::Permissions::from_mode(0o600)).unwrap();
         let mut slurm = Self {
             network,
@@ -106,7 +106,7 @@ impl Drop for Slurm {
 }
 
 #[test]
-fn slurm_runs_the_batch_script_and_a_job_that_loses_its_launcher_and_a_node() {
+fn slurm_runs_batch_script_and_survives_launcher_and_node_loss() {
     let Some(slurm) = Slurm::start() else {
         return;
     };

@@ -8,7 +8,7 @@ use plurix_skip::{require_program, skip};
 
 use super::{JACOBI, Launcher, assert_clean, path_with, script, start_long_job};
 use crate::common::network::{Host, Network};
-use crate::common::{PLURIX, file, wait_until};
+use crate::common::{PLURIX, wait_until, write_file};
 
 pub(super) const HOSTS: usize = 4;
 const SSHD: &str = "/usr/sbin/sshd";
@@ -53,7 +53,7 @@ impl Cluster {
                 dir.display(),
                 tmp.display()
             );
-            let config = file(&dir, &format!("sshd{number}.conf"), config.as_bytes());
+            let config = write_file(&dir, &format!("sshd{number}.conf"), config.as_bytes());
             let mut start = format!("exec {SSHD} -D -f {}", config.display());
             if bare == Some(number) {
                 start = format!("mount --bind /dev/null '{PLURIX}' && {start}");
@@ -68,7 +68,7 @@ impl Cluster {
             "IdentityFile {key}\nStrictHostKeyChecking no\nUserKnownHostsFile /dev/null\n\
              LogLevel ERROR\n{aliases}"
         );
-        let config = file(&dir, "ssh.conf", config.as_bytes());
+        let config = write_file(&dir, "ssh.conf", config.as_bytes());
         let ssh = format!("PATH=${{PATH#*:}} exec ssh -F {} \"$@\"", config.display());
         script(&dir, "ssh", &ssh);
         Some(cluster)
@@ -101,7 +101,7 @@ impl Drop for Cluster {
 }
 
 #[test]
-fn a_host_that_is_partitioned_from_another_hands_over_its_station() {
+fn station_is_moved_off_partitioned_host() {
     let mut log = String::new();
     // If the two stations exchange no pages, a short job can finish before one is excluded.
     for _ in 0..5 {

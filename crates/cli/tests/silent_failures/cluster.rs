@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::common::LIMIT;
+use crate::common::WAIT_TIMEOUT;
 use crate::common::network::Network;
 
 const PORT: u16 = 7700;
@@ -39,12 +39,13 @@ impl Cluster {
         };
         for host in 0..servers {
             let (dir, ip) = (cluster.network.dir(), &cluster.network.host(host).ip);
-            let more = match servers {
+            let extra_args = match servers {
                 1 => format!("--listen {}", cluster.unix_address()),
                 _ => format!("--peers {}", cluster.addresses()),
             };
             let dir = dir.display();
-            let line = format!("page-server --dir {dir}/heap-{host} --listen {ip}:{PORT} {more}");
+            let line =
+                format!("page-server --dir {dir}/heap-{host} --listen {ip}:{PORT} {extra_args}");
             cluster.spawn(host, &line);
         }
         for host in cluster.workers() {
@@ -181,7 +182,10 @@ impl Cluster {
             if let Some(value) = poll() {
                 return value;
             }
-            assert!(start.elapsed() < LIMIT, "timed out waiting for {what}");
+            assert!(
+                start.elapsed() < WAIT_TIMEOUT,
+                "timed out waiting for {what}"
+            );
             sleep(POLL_INTERVAL);
         }
     }

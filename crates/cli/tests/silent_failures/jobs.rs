@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::OnceLock;
 
 use super::cluster::{Cluster, Outage};
-use crate::common::{Member, c, concurrently, file, json_of};
+use crate::common::{Member, c, concurrently, json_of, write_file};
 
 /// The stencil's executable, which is linked once for all tests, and the output of a serial run.
 fn stencil() -> Option<&'static (PathBuf, String)> {
@@ -38,7 +38,7 @@ impl Job {
         let (program, expected) = stencil()?;
         let cluster = Cluster::start(servers)?;
         let dir = cluster.network.dir();
-        file(dir, "slow", b"");
+        write_file(dir, "slow", b"");
         let arguments = format!(
             "--json --workers 2 {} 2 {}",
             program.display(),
@@ -57,7 +57,7 @@ impl Job {
             let processes = job.cluster.network.host(host).processes();
             assert_eq!(processes.len(), 2, "a station and one worker on each host");
         }
-        file(job.cluster.network.dir(), "checkpointed", b"");
+        write_file(job.cluster.network.dir(), "checkpointed", b"");
         Some(job)
     }
 
@@ -87,7 +87,7 @@ impl Job {
             let before = std::mem::replace(&mut checkpoints, job["lines"].as_u64());
             (!is_running || before != checkpoints).then_some(is_running)
         }) {}
-        assert_eq!(self.follower.end_with_output().0, self.expected);
+        assert_eq!(self.follower.wait_with_output().0, self.expected);
     }
 }
 

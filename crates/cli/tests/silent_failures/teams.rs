@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use plurix::team::{Consistency, LineOptions};
+use plurix::team::{CheckpointPolicy, Consistency};
 use plurix_apps::jacobi::JacobiOptions;
-use plurix_apps::team::{OnTeam, Places, TeamArguments};
+use plurix_apps::team::{Placement, TeamAppArgs, TeamArguments};
 use plurix_apps::{AppCommand, Report};
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
 use super::cluster::{Cluster, Outage};
-use crate::common::program::Program;
+use crate::common::workload::Workload;
 use crate::common::{Member, concurrently, members_of, output, wait_for};
 
 /// Each consistency model, and whether stations log messages.
@@ -42,13 +42,13 @@ fn run_team(
             side: 64,
             iterations,
         };
-        let places = Places {
-            lines: Some(LineOptions::every(Duration::from_millis(20))),
-            ..Places::new(2)
+        let placement = Placement {
+            checkpoints: Some(CheckpointPolicy::every(Duration::from_millis(20))),
+            ..Placement::new(2)
         };
-        let app = AppCommand::Jacobi(OnTeam { program, team }).into_app(places);
+        let app = AppCommand::Jacobi(TeamAppArgs { program, team }).into_app(placement);
         let secret = cluster.network.dir().join("authority/secret");
-        let mut program = Program::begin(app.unwrap(), &cluster.unix_address(), Some(&secret));
+        let mut program = Workload::start(app.unwrap(), &cluster.unix_address(), Some(&secret));
         wait_for("the first phases", || {
             (program.progress().done > 0).then_some(())
         });
@@ -62,7 +62,7 @@ fn run_team(
         fault(&mut cluster);
         if is_running() {
             recover(&mut cluster);
-            return Some(program.ends());
+            return Some(program.finish());
         }
     }
     panic!("every run ended before the fault");
@@ -127,7 +127,7 @@ fn run_with_a_stopped_station(side: u64, iterations: u64) -> bool {
         let top = output(&format!("top unix:{dir}/socket --json --once"));
         let top: Value = serde_json::from_slice(&top.stdout).unwrap_or_default();
         let is_running = top["teams"][0]["state"] == "runs";
-        (is_running || run.has_ended()).then_some(is_running)
+        (is_running || run.has_exited()).then_some(is_running)
     });
     let members = members_of(run.pid());
     let station = members
@@ -137,7 +137,7 @@ fn run_with_a_stopped_station(side: u64, iterations: u64) -> bool {
         return false;
     };
     let _ = kill_process(*pid, Signal::STOP);
-    let summary: Value = serde_json::from_str(&run.end_with_output().0).unwrap();
+    let summary: Value = serde_json::from_str(&run.wait_with_output().0).unwrap();
     assert_eq!(summary["verified"], true, "{summary}");
     let is_replaced = summary["deaths"][0]["who"] == "station 2";
     is_replaced && summary["facts"]["team restarts"].as_u64() > Some(0)

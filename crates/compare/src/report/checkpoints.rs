@@ -1,8 +1,8 @@
 //! What checkpoints cost while nothing fails: time against their interval, memory, and what a snooper saves.
 
-use super::page::{Page, cell, ms, number, percent, row};
+use super::html::{Page, cell, ms, number, percent, row};
 use super::plot::{Curve, Group, Plot};
-use crate::questions::{Figure, Runs, Study};
+use crate::analysis::{Metric, Runs, Study};
 use crate::statistics::Estimate;
 
 pub(super) fn write(page: &mut Page, study: &Study<'_>) {
@@ -20,24 +20,24 @@ pub(super) fn write(page: &mut Page, study: &Study<'_>) {
     );
     plot_overheads(page, &runs);
     let intervals = runs.intervals();
-    let mut head = vec!["memory", "checkpoints"];
-    head.extend(intervals.iter().map(|(every, _)| every));
-    head.push("one costs");
+    let mut header = vec!["memory", "checkpoints"];
+    header.extend(intervals.iter().map(|(interval, _)| interval));
+    header.push("one costs");
     page.table(
-        &head,
+        &header,
         rows(&runs, |runs| {
             let overheads = intervals
                 .iter()
-                .map(|(every, _)| runs.every(every).overhead());
+                .map(|(interval, _)| runs.interval(interval).overhead());
             let overheads = overheads.map(|it| cell(it, percent));
             overheads
-                .chain([cell(runs.cost_of_checkpoint(), ms)])
+                .chain([cell(runs.checkpoint_cost(), ms)])
                 .collect()
         }),
     );
-    let (frequent, every) = runs.most_frequent();
+    let (frequent, interval) = runs.most_frequent();
     page.paragraph(&format!(
-        "Program by program, with a checkpoint each {every}:"
+        "Program by program, with a checkpoint each {interval}:"
     ));
     let programs = frequent.programs();
     page.table(
@@ -47,8 +47,8 @@ pub(super) fn write(page: &mut Page, study: &Study<'_>) {
             overheads.map(|it| cell(it, percent)).collect()
         }),
     );
-    snooped(page, &runs);
-    memory(page, &frequent, every);
+    write_snooping(page, &runs);
+    write_memory_usage(page, &frequent, interval);
 }
 
 /// A row for each model and strategy that was run.
@@ -85,8 +85,9 @@ pub(super) fn curve(runs: &Runs<'_, '_>) -> Curve {
         .intervals()
         .into_iter()
         .filter(|(_, seconds)| *seconds > 0.0);
-    let point =
-        |(every, seconds): (&str, f64)| Some((1e3 * seconds, runs.every(every).overhead()?));
+    let point = |(interval, seconds): (&str, f64)| {
+        Some((1e3 * seconds, runs.interval(interval).overhead()?))
+    };
     intervals.filter_map(point).collect()
 }
 
@@ -99,8 +100,8 @@ fn plot_overheads(page: &mut Page, runs: &Runs<'_, '_>) {
         series: &strategies,
     };
     if curve(runs).len() < 2 {
-        let (runs, every) = runs.most_frequent();
-        let title = format!("a checkpoint each {every}");
+        let (runs, interval) = runs.most_frequent();
+        let title = format!("a checkpoint each {interval}");
         return page.figure([plot(&title).dots(&groups(&runs, |it| it.overhead()))]);
     }
     let curves = |model: &&str| -> Vec<Curve> {
@@ -122,8 +123,10 @@ fn plot_overheads(page: &mut Page, runs: &Runs<'_, '_>) {
     page.figure(plots.map(|(model, curves)| plot(model).curves("interval, ms", curves, &all)));
 }
 
-fn snooped(page: &mut Page, runs: &Runs<'_, '_>) {
-    let runs = runs.strategy("snooping").such(|it| it.line_pages > 0);
+fn write_snooping(page: &mut Page, runs: &Runs<'_, '_>) {
+    let runs = runs
+        .strategy("snooping")
+        .filter(|it| it.checkpoint_pages > 0);
     if runs.is_empty() {
         return;
     }
@@ -131,44 +134,44 @@ fn snooped(page: &mut Page, runs: &Runs<'_, '_>) {
         "The part of the pages in recovery lines that the snooping page server had heard, and did not ask for, in percent. It \
          hears only what another station reads.",
     );
-    let share: Figure = |it| 100.0 * it.snooped_pages as f64 / it.line_pages as f64;
+    let share: Metric = |it| 100.0 * it.snooped_pages as f64 / it.checkpoint_pages as f64;
     let programs = runs.programs();
     page.table(
         &[&["memory", "checkpoints"], &programs[..]].concat(),
         rows(&runs, |runs| {
-            let shares = programs.iter().map(|it| runs.program(it).figure(share));
+            let shares = programs.iter().map(|it| runs.program(it).metric(share));
             shares.map(|it| cell(it, number)).collect()
         }),
     );
 }
 
-fn memory(page: &mut Page, runs: &Runs<'_, '_>, every: &str) {
+fn write_memory_usage(page: &mut Page, runs: &Runs<'_, '_>, interval: &str) {
     page.heading("How much memory and disk do they take?");
     page.paragraph(&format!(
-        "With a checkpoint each {every}: how much more resident memory the largest station and the page server had at most than \
+        "With a checkpoint each {interval}: how much more resident memory the largest station and the page server had at most than \
          without any, and what the page server wrote for its checkpoints; means over the programs, in MB. Without checkpoints \
          the log of a transactional heap grows for ever, and counts as memory while it is mapped."
     ));
-    let station: Figure = |it| it.station_memory_bytes as f64 / 1e6;
-    let server: Figure = |it| it.server_memory_bytes as f64 / 1e6;
-    let more = |runs: &Runs<'_, '_>, figure| runs.against_plain().difference(figure);
+    let station: Metric = |it| it.station_memory_bytes as f64 / 1e6;
+    let server: Metric = |it| it.server_memory_bytes as f64 / 1e6;
+    let increase = |runs: &Runs<'_, '_>, metric| runs.paired_with_baseline().difference(metric);
     let strategies = runs.strategies();
     page.figure(
-        [("station", station), ("page server", server)].map(|(title, figure)| {
+        [("station", station), ("page server", server)].map(|(title, metric)| {
             let plot = Plot {
                 title,
                 axis: "MB more",
                 is_logarithmic: false,
                 series: &strategies,
             };
-            plot.dots(&groups(runs, |runs| more(runs, figure)))
+            plot.dots(&groups(runs, |runs| increase(runs, metric)))
         }),
     );
     page.table(
         &["memory", "checkpoints", "station", "page server", "written"],
         rows(runs, |runs| {
-            let written = runs.figure(|it| it.checkpoint_bytes as f64 / 1e6);
-            let estimates = [more(runs, station), more(runs, server), written];
+            let written = runs.metric(|it| it.checkpoint_bytes as f64 / 1e6);
+            let estimates = [increase(runs, station), increase(runs, server), written];
             estimates.map(|it| cell(it, number)).to_vec()
         }),
     );

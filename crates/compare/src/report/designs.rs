@@ -1,39 +1,39 @@
 //! The same programs on all designs, without checkpoints: time, scaling, traffic, memory and granularity; and which design suits
 //! which program.
 
-use super::page::{Page, cell, list, number, percent, row};
+use super::html::{Page, cell, list, number, percent, row};
 use super::plot::{Group, Plot};
-use crate::questions::{Figure, Runs, Study, TIME, ranked};
+use crate::analysis::{Metric, Runs, Study, TIME, ranked};
 use crate::statistics::Estimate;
 
 /// What is asked of the runs of a program on a model.
-type Question = fn(&Runs<'_, '_>) -> Option<Estimate>;
+type Measure = fn(&Runs<'_, '_>) -> Option<Estimate>;
 
-const MB_SENT: Figure = |it| it.bytes_sent as f64 / 1e6;
+const MB_SENT: Metric = |it| it.bytes_sent as f64 / 1e6;
 
 /// Each with its title, its unit, and whether its values are orders of magnitude apart.
-const QUESTIONS: [(&str, &str, bool, Question); 5] = [
-    ("running time", "seconds", true, |it| it.figure(TIME)),
+const MEASURES: [(&str, &str, bool, Measure); 5] = [
+    ("running time", "seconds", true, |it| it.metric(TIME)),
     ("speed-up", "times one station", false, speed_up),
-    ("bytes sent", "MB", true, |it| it.figure(MB_SENT)),
+    ("bytes sent", "MB", true, |it| it.metric(MB_SENT)),
     ("messages", "thousands", true, |it| {
-        it.figure(|it| it.messages as f64 / 1e3)
+        it.metric(|it| it.messages as f64 / 1e3)
     }),
     ("memory of a station", "MB", false, |it| {
-        it.figure(|it| it.station_memory_bytes as f64 / 1e6)
+        it.metric(|it| it.station_memory_bytes as f64 / 1e6)
     }),
 ];
 
 /// How many times as fast these are as one station.
 pub(super) fn speed_up(runs: &Runs<'_, '_>) -> Option<Estimate> {
     let pairs = runs
-        .such(|it| it.stations > 1)
-        .against(|it| it.stations = 1);
+        .filter(|it| it.stations > 1)
+        .paired_with(|it| it.stations = 1);
     pairs.ratio(|it| 1.0 / it.work_s)
 }
 
 pub(super) fn write(page: &mut Page, study: &Study<'_>) {
-    let (runs, stations) = study.plain().largest();
+    let (runs, stations) = study.baseline().largest();
     page.heading("How do the designs compare?");
     page.paragraph(&format!(
         "The same programs with the same sizes by {stations} stations, without checkpoints. Transactional memory is that of \
@@ -41,11 +41,11 @@ pub(super) fn write(page: &mut Page, study: &Study<'_>) {
          commits leave their bytes with the station."
     ));
     let models = runs.models();
-    page.figure(QUESTIONS.map(|(title, axis, is_logarithmic, question)| {
+    page.figure(MEASURES.map(|(title, axis, is_logarithmic, measure)| {
         let group = |program: &str| -> Group {
             let estimates = models
                 .iter()
-                .map(|it| question(&runs.program(program).model(it)));
+                .map(|it| measure(&runs.program(program).model(it)));
             (program.to_owned(), estimates.collect())
         };
         let groups: Vec<Group> = runs.programs().into_iter().map(group).collect();
@@ -58,43 +58,44 @@ pub(super) fn write(page: &mut Page, study: &Study<'_>) {
         }
         .dots(&groups)
     }));
-    let names = QUESTIONS.map(|(title, unit, ..)| format!("{title}, {unit}"));
-    let mut head = vec!["program", "memory", "stations"];
-    head.extend(names.iter().map(String::as_str));
+    let names = MEASURES.map(|(title, unit, ..)| format!("{title}, {unit}"));
+    let mut header = vec!["program", "memory", "stations"];
+    header.extend(names.iter().map(String::as_str));
     let mut rows = Vec::new();
     for program in runs.programs() {
         for model in &models {
-            let runs = study.plain().program(program).model(model);
+            let runs = study.baseline().program(program).model(model);
             // One station alone is in the speed-up.
             for count in runs.values(|it| it.stations) {
-                let runs = runs.such(|it| it.stations == count);
-                let cells = QUESTIONS.map(|(.., question)| cell(question(&runs), number));
+                let runs = runs.filter(|it| it.stations == count);
+                let cells = MEASURES.map(|(.., measure)| cell(measure(&runs), number));
                 let row = row(&[program, model, &count.to_string()], cells);
                 rows.extend((count > 1 || stations == 1).then_some(row));
             }
         }
     }
-    page.table(&head, rows);
+    page.table(&header, rows);
 }
 
 /// How many times as long these take as with the smallest unit.
-pub(super) fn coarser(runs: &Runs<'_, '_>, smallest: u32) -> Option<Estimate> {
-    runs.against(|it| it.unit_kib = smallest).ratio(TIME)
+pub(super) fn block_size_slowdown(runs: &Runs<'_, '_>, smallest: u32) -> Option<Estimate> {
+    runs.paired_with(|it| it.block_size_kib = smallest)
+        .ratio(TIME)
 }
 
 /// The runs of a study that were given a unit.
-pub(super) fn with_units<'s, 'o>(study: &'s Study<'o>) -> Runs<'s, 'o> {
+pub(super) fn with_block_sizes<'s, 'o>(study: &'s Study<'o>) -> Runs<'s, 'o> {
     study
-        .undisturbed()
-        .such(|it| it.unit_kib > 0 && it.every.is_empty())
+        .failure_free()
+        .filter(|it| it.block_size_kib > 0 && it.interval.is_empty())
         .largest()
         .0
 }
 
 pub(super) fn write_granularity(page: &mut Page, study: &Study<'_>) {
-    let runs = with_units(study);
-    let units = runs.values(|it| it.unit_kib);
-    let [smallest, ref larger @ ..] = units[..] else {
+    let runs = with_block_sizes(study);
+    let block_sizes = runs.values(|it| it.block_size_kib);
+    let [smallest, ref larger @ ..] = block_sizes[..] else {
         return;
     };
     page.heading("Does the unit of coherence matter?");
@@ -107,7 +108,7 @@ pub(super) fn write_granularity(page: &mut Page, study: &Study<'_>) {
     let estimates = |runs: Runs<'_, '_>| -> Vec<Option<Estimate>> {
         larger
             .iter()
-            .map(|kib| coarser(&runs.unit(*kib), smallest))
+            .map(|kib| block_size_slowdown(&runs.block_size(*kib), smallest))
             .collect()
     };
     page.figure(runs.models().into_iter().map(|title| {
@@ -125,9 +126,9 @@ pub(super) fn write_granularity(page: &mut Page, study: &Study<'_>) {
     let cases = runs.values(|it| (it.program.as_str(), it.model.as_str()));
     let rows = cases.into_iter().map(|(program, model)| {
         let runs = runs.program(program).model(model);
-        let base = cell(runs.unit(smallest).figure(TIME), number);
-        let longer = estimates(runs).into_iter().map(|it| cell(it, percent));
-        row(&[program, model, &base], longer)
+        let base = cell(runs.block_size(smallest).metric(TIME), number);
+        let slowdown = estimates(runs).into_iter().map(|it| cell(it, percent));
+        row(&[program, model, &base], slowdown)
     });
     let base = format!("seconds with {smallest} KiB");
     page.table(&[&["program", "memory", &base], &series[..]].concat(), rows);
@@ -136,15 +137,23 @@ pub(super) fn write_granularity(page: &mut Page, study: &Study<'_>) {
 /// The model on which a program is fastest, and for each other one how many times as long it takes there.
 pub(super) fn ranking<'o>(runs: &Runs<'_, 'o>) -> Option<(&'o str, Vec<(&'o str, Estimate)>)> {
     let models = runs.models();
-    let (best, _) = *ranked(models.iter().map(|it| (*it, runs.model(it).figure(TIME)))).first()?;
-    let longer = |model| runs.model(model).against(|it| it.model = best).ratio(TIME);
+    let (best, _) = *ranked(models.iter().map(|it| (*it, runs.model(it).metric(TIME)))).first()?;
+    let slowdown = |model| {
+        runs.model(model)
+            .paired_with(|it| it.model = best)
+            .ratio(TIME)
+    };
     let others = models.into_iter().filter(|model| *model != best);
-    Some((best, ranked(others.map(|model| (model, longer(model))))))
+    Some((best, ranked(others.map(|model| (model, slowdown(model))))))
 }
 
 /// `checkpoints` is a study that has some, if there is one.
-pub(super) fn write_advice(page: &mut Page, study: &Study<'_>, checkpoints: Option<&Study<'_>>) {
-    let (runs, _) = study.plain().largest();
+pub(super) fn write_recommendations(
+    page: &mut Page,
+    study: &Study<'_>,
+    checkpoints: Option<&Study<'_>>,
+) {
+    let (runs, _) = study.baseline().largest();
     page.heading("Which design for which program?");
     page.paragraph(
         "Find the program that is most like yours. What transactions cost follows from how much a program stores for the time \
@@ -153,22 +162,22 @@ pub(super) fn write_advice(page: &mut Page, study: &Study<'_>, checkpoints: Opti
     let rows = runs.programs().into_iter().filter_map(|program| {
         let runs = runs.program(program);
         let (best, others) = ranking(&runs)?;
-        let (slower, alike): (Vec<_>, Vec<_>) = others
+        let (slower, comparable): (Vec<_>, Vec<_>) = others
             .into_iter()
-            .partition(|(_, it)| it.surely_against(1.0).is_some());
-        let alike: Vec<&str> = alike.iter().map(|(model, _)| *model).collect();
+            .partition(|(_, it)| it.significant_cmp(1.0).is_some());
+        let comparable: Vec<&str> = comparable.iter().map(|(model, _)| *model).collect();
         let slower = slower
             .iter()
             .map(|(model, it)| format!("{model} {:.1}\u{a0}×", it.median));
-        let stored = runs
+        let write_rate = runs
             .model("transactional")
-            .figure(MB_SENT)
-            .zip(runs.model(best).figure(TIME));
-        let stored = stored.map_or("–".to_owned(), |(sent, time)| {
+            .metric(MB_SENT)
+            .zip(runs.model(best).metric(TIME));
+        let write_rate = write_rate.map_or("–".to_owned(), |(sent, time)| {
             number(sent.median / time.median)
         });
         let cheapest = checkpoints.and_then(|study| {
-            let (runs, every) = study
+            let (runs, interval) = study
                 .checkpointed()
                 .program(program)
                 .model(best)
@@ -176,16 +185,26 @@ pub(super) fn write_advice(page: &mut Page, study: &Study<'_>, checkpoints: Opti
             let strategies = runs.strategies().into_iter();
             let (strategy, cost) =
                 *ranked(strategies.map(|it| (it, runs.strategy(it).overhead()))).first()?;
-            Some(format!("{strategy}\n{} each {every}", percent(cost.median)))
+            Some(format!(
+                "{strategy}\n{} each {interval}",
+                percent(cost.median)
+            ))
         });
         let cheapest = cheapest.unwrap_or("–".to_owned());
         let slower = slower.collect::<Vec<_>>().join(", ");
         Some(row(
-            &[program, &stored, best, &list(&alike), &slower, &cheapest],
+            &[
+                program,
+                &write_rate,
+                best,
+                &list(&comparable),
+                &slower,
+                &cheapest,
+            ],
             [],
         ))
     });
-    let head = [
+    let header = [
         "program",
         "stores, MB/s",
         "fastest on",
@@ -193,5 +212,5 @@ pub(super) fn write_advice(page: &mut Page, study: &Study<'_>, checkpoints: Opti
         "slower",
         "its cheapest checkpoints",
     ];
-    page.table(&head, rows);
+    page.table(&header, rows);
 }

@@ -1,26 +1,26 @@
 //! What a reader should take home, in sentences. Each is computed: what the figures do not show is not said.
 
 use super::Sources;
-use super::deaths::{best_intervals, recovery};
 use super::designs::ranking;
-use super::machines::{dominoes, scaling};
-use super::page::{list, ms, percent, phrase};
-use crate::questions::{Runs, Study, TIME, ranked};
+use super::failures::{best_intervals, recovery_time};
+use super::html::{inline_estimate, list, ms, percent};
+use super::scaling::{best_speed_ups, domino_effect};
+use crate::analysis::{Runs, Study, TIME, ranked};
 use crate::statistics::Estimate;
 
 /// The first paragraphs.
 pub(super) fn findings(sources: &Sources<'_, '_>) -> Vec<String> {
-    let deaths = [
-        sources.deaths.and_then(deaths),
-        sources.interval.and_then(interval),
-        dominoes(sources.estimated),
+    let failures = [
+        sources.failures.and_then(failure_cost),
+        sources.interval.and_then(optimal_interval),
+        domino_effect(sources.simulations),
     ];
-    let deaths: Vec<String> = deaths.into_iter().flatten().collect();
+    let failures: Vec<String> = failures.into_iter().flatten().collect();
     let found = [
-        sources.checkpoints.and_then(cheapest),
-        sources.designs.and_then(fastest),
-        scaling(sources.estimated),
-        Some(deaths.join(" ")).filter(|text| !text.is_empty()),
+        sources.checkpoints.and_then(cheapest_checkpoints),
+        sources.designs.and_then(fastest_models),
+        best_speed_ups(sources.simulations),
+        Some(failures.join(" ")).filter(|text| !text.is_empty()),
     ];
     let mut found: Vec<String> = found.into_iter().flatten().collect();
     if found.is_empty() {
@@ -29,15 +29,18 @@ pub(super) fn findings(sources: &Sources<'_, '_>) -> Vec<String> {
     found
 }
 
-fn cost(overhead: Estimate) -> String {
-    match overhead.surely_against(1.0) {
-        Some(std::cmp::Ordering::Greater) => phrase(overhead, percent),
-        _ => format!("{}, which may be nothing", phrase(overhead, percent)),
+fn describe_overhead(overhead: Estimate) -> String {
+    match overhead.significant_cmp(1.0) {
+        Some(std::cmp::Ordering::Greater) => inline_estimate(overhead, percent),
+        _ => format!(
+            "{}, which may be nothing",
+            inline_estimate(overhead, percent)
+        ),
     }
 }
 
 /// The strategies of these runs, from the cheapest to the dearest.
-fn strategies<'o>(runs: &Runs<'_, 'o>) -> Vec<(&'o str, Estimate)> {
+fn ranked_strategies<'o>(runs: &Runs<'_, 'o>) -> Vec<(&'o str, Estimate)> {
     ranked(
         runs.strategies()
             .into_iter()
@@ -46,26 +49,27 @@ fn strategies<'o>(runs: &Runs<'_, 'o>) -> Vec<(&'o str, Estimate)> {
 }
 
 /// Which checkpoints cost least on which model. They are compared at one interval, or the longest would always win.
-fn cheapest(study: &Study<'_>) -> Option<String> {
-    let (runs, every) = study.checkpointed().most_frequent();
+fn cheapest_checkpoints(study: &Study<'_>) -> Option<String> {
+    let (runs, interval) = study.checkpointed().most_frequent();
     let mut sentences = Vec::new();
     let mut winners = Vec::new();
     for model in runs.models() {
         let runs = runs.model(model);
-        let strategies = strategies(&runs);
-        let Some((&(best, least), others)) = strategies.split_first() else {
+        let strategies = ranked_strategies(&runs);
+        let Some((&(best, lowest), others)) = strategies.split_first() else {
             continue;
         };
-        winners.push(((model, best), Some(least)));
-        let is_dearer = |strategy| {
-            let longer = runs
+        winners.push(((model, best), Some(lowest)));
+        let is_costlier = |strategy| {
+            let slowdown = runs
                 .strategy(strategy)
-                .against(|it| it.strategy = best)
+                .paired_with(|it| it.strategy = best)
                 .ratio(TIME);
-            longer.is_some_and(|it| it.surely_against(1.0).is_some())
+            slowdown.is_some_and(|it| it.significant_cmp(1.0).is_some())
         };
-        let (dearer, alike): (Vec<_>, Vec<_>) = others.iter().partition(|(it, _)| is_dearer(it));
-        let told = |all: Vec<&(&str, Estimate)>, verdict| {
+        let (costlier, comparable): (Vec<_>, Vec<_>) =
+            others.iter().partition(|(it, _)| is_costlier(it));
+        let describe = |all: Vec<&(&str, Estimate)>, verdict| {
             let all: Vec<_> = all
                 .iter()
                 .map(|(name, it)| format!("{name} ({})", percent(it.median)))
@@ -73,26 +77,26 @@ fn cheapest(study: &Study<'_>) -> Option<String> {
             (!all.is_empty()).then(|| format!("; {} {verdict}", list(&all)))
         };
         let others = [
-            told(alike, "may cost the same"),
-            told(dearer, "surely more"),
+            describe(comparable, "may cost the same"),
+            describe(costlier, "surely more"),
         ];
         let others: String = others.into_iter().flatten().collect();
         sentences.push(format!(
             "On {model} memory {best} costs {}{others}.",
-            percent(least.median)
+            percent(lowest.median)
         ));
     }
-    let ((model, strategy), least) = *ranked(winners).first()?;
+    let ((model, strategy), lowest) = *ranked(winners).first()?;
     Some(format!(
-        "Taken each {every}, {strategy} checkpoints on {model} memory cost least: running time changes by {}. {}",
-        cost(least),
+        "Taken each {interval}, {strategy} checkpoints on {model} memory cost least: running time changes by {}. {}",
+        describe_overhead(lowest),
         sentences.join(" ")
     ))
 }
 
 /// How much longer programs take on each model than on their best.
-fn fastest(study: &Study<'_>) -> Option<String> {
-    let (runs, stations) = study.plain().largest();
+fn fastest_models(study: &Study<'_>) -> Option<String> {
+    let (runs, stations) = study.baseline().largest();
     let programs = runs.programs();
     let rankings: Vec<_> = programs
         .iter()
@@ -101,10 +105,10 @@ fn fastest(study: &Study<'_>) -> Option<String> {
     let parts = runs.models().into_iter().filter_map(|model| {
         let wins = rankings.iter().filter(|(best, _)| *best == model).count();
         let others = rankings.iter().flat_map(|(_, others)| others);
-        let longer = others.filter(|(other, _)| *other == model).map(|(_, it)| it.median);
-        Some(match longer.reduce(f64::max) {
-            Some(most) if wins == 0 => format!("{model} memory takes up to {most:.1} times as long as the best"),
-            Some(most) => format!("{model} memory is fastest for {wins} and takes up to {most:.1} times as long for the others"),
+        let slowdown = others.filter(|(other, _)| *other == model).map(|(_, it)| it.median);
+        Some(match slowdown.reduce(f64::max) {
+            Some(worst) if wins == 0 => format!("{model} memory takes up to {worst:.1} times as long as the best"),
+            Some(worst) => format!("{model} memory is fastest for {wins} and takes up to {worst:.1} times as long for the others"),
             None if wins > 0 => format!("{model} memory is fastest for all"),
             None => return None,
         })
@@ -120,39 +124,39 @@ fn fastest(study: &Study<'_>) -> Option<String> {
 }
 
 /// What the death of a station costs.
-fn deaths(study: &Study<'_>) -> Option<String> {
-    let runs = study.with_a_death();
+fn failure_cost(study: &Study<'_>) -> Option<String> {
+    let runs = study.with_single_failure();
     let cases = runs.values(|it| (it.model.as_str(), it.strategy.as_str()));
     let lost = ranked(
         cases
             .into_iter()
             .map(|it| (it, runs.model(it.0).strategy(it.1).work_lost())),
     );
-    let told = |((model, strategy), lost): &((&str, &str), Estimate)| {
+    let describe = |((model, strategy), lost): &((&str, &str), Estimate)| {
         let strategy = if *strategy == "none" { "no" } else { strategy };
         format!(
             "{model} memory with {strategy} checkpoints, {}",
-            phrase(*lost, ms)
+            inline_estimate(*lost, ms)
         )
     };
     Some(format!(
         "A killed station is replaced in {}. The least work is lost on {}; the most on {}.",
-        phrase(recovery(&runs)?, ms),
-        told(lost.first()?),
-        told(lost.last()?)
+        inline_estimate(recovery_time(&runs)?, ms),
+        describe(lost.first()?),
+        describe(lost.last()?)
     ))
 }
 
 /// Whether the formulas for the best interval hold.
-fn interval(study: &Study<'_>) -> Option<String> {
+fn optimal_interval(study: &Study<'_>) -> Option<String> {
     let all = best_intervals(study);
     let best = all.first()?;
-    let [young, daly] = best.by_formulas(best.between)?.map(ms);
+    let [young, daly] = best.predicted(best.mtbf)?.map(ms);
     Some(format!(
         "With a death each {} s, {} is fastest with a checkpoint each {}, where running time changes by {}; Young's formula says {young} and Daly's {daly}.",
-        best.between,
+        best.mtbf,
         best.program,
         ms(best.measured),
-        phrase(best.overhead, percent)
+        inline_estimate(best.overhead, percent)
     ))
 }

@@ -1,21 +1,21 @@
 //! The report: one page that needs nothing else. Each file beside this one writes the sections on one question.
 
 mod checkpoints;
-mod deaths;
 mod designs;
+mod failures;
 mod findings;
-mod machines;
-mod page;
+mod html;
 mod plot;
 mod published;
+mod scaling;
 #[cfg(test)]
 mod tests;
 
-use crate::estimated::Estimated;
+use crate::analysis::Study;
 use crate::journal::Outcome;
 use crate::plan::Plan;
-use crate::questions::Study;
-use page::Page;
+use crate::simulation::Simulation;
+use html::Page;
 
 /// Where it was measured.
 #[derive(Debug, Clone)]
@@ -35,9 +35,9 @@ struct Sources<'s, 'o> {
     designs: Option<&'s Study<'o>>,
     granularity: Option<&'s Study<'o>>,
     checkpoints: Option<&'s Study<'o>>,
-    deaths: Option<&'s Study<'o>>,
+    failures: Option<&'s Study<'o>>,
     interval: Option<&'s Study<'o>>,
-    estimated: &'s [Estimated],
+    simulations: &'s [Simulation],
 }
 
 /// Writes what a study says of one question.
@@ -45,55 +45,55 @@ type Section = fn(&mut Page, &Study<'_>);
 
 /// Writes the report of what was run so far.
 #[must_use]
-pub fn write_page(
+pub fn render_report(
     plan: &Plan,
     outcomes: &[Outcome],
-    estimated: &[Estimated],
+    simulations: &[Simulation],
     machine: &Machine,
 ) -> String {
     let mut studies: Vec<Study<'_>> = Vec::new();
     for planned in &plan.studies {
         if studies.iter().all(|study| study.name != planned.name) {
-            studies.push(Study::of(&planned.name, outcomes));
+            studies.push(Study::new(&planned.name, outcomes));
         }
     }
-    let first = |answers: fn(&Study<'_>) -> bool| studies.iter().find(|it| answers(it));
+    let first = |has_data: fn(&Study<'_>) -> bool| studies.iter().find(|it| has_data(it));
     let sources = Sources {
-        designs: first(|it| !it.plain().is_empty()),
-        granularity: first(|it| !designs::with_units(it).is_empty()),
+        designs: first(|it| !it.baseline().is_empty()),
+        granularity: first(|it| !designs::with_block_sizes(it).is_empty()),
         checkpoints: first(|it| !it.checkpointed().is_empty()),
-        deaths: first(|it| !it.with_a_death().is_empty()),
-        interval: first(|it| !it.with_deaths().is_empty()),
-        estimated,
+        failures: first(|it| !it.with_single_failure().is_empty()),
+        interval: first(|it| !it.with_periodic_failures().is_empty()),
+        simulations,
     };
     let mut page = Page::default();
     page.summary(&findings::findings(&sources));
-    method(&mut page, plan, outcomes, machine);
+    write_method(&mut page, plan, outcomes, machine);
     let sections: [(_, Section); 5] = [
         (sources.checkpoints, checkpoints::write),
-        (sources.deaths, deaths::write_one),
-        (sources.interval, deaths::write_many),
+        (sources.failures, failures::write_single_failure),
+        (sources.interval, failures::write_periodic_failures),
         (sources.designs, designs::write),
         (sources.granularity, designs::write_granularity),
     ];
     for (study, write) in sections {
         study.into_iter().for_each(|study| write(&mut page, study));
     }
-    machines::write(&mut page, estimated, &studies);
+    scaling::write(&mut page, simulations, &studies);
     if let Some(study) = sources.designs {
-        designs::write_advice(&mut page, study, sources.checkpoints);
+        designs::write_recommendations(&mut page, study, sources.checkpoints);
     }
     published::write(&mut page, &sources);
-    threats(&mut page, outcomes, machine);
-    data(&mut page, outcomes);
+    write_threats(&mut page, outcomes, machine);
+    write_data(&mut page, outcomes);
     page.finish(&plan.title)
 }
 
-fn method(page: &mut Page, plan: &Plan, outcomes: &[Outcome], machine: &Machine) {
+fn write_method(page: &mut Page, plan: &Plan, outcomes: &[Outcome], machine: &Machine) {
     page.heading("Method");
-    let (cells, rounds, runs) = (plan.round(0).len(), plan.rounds, outcomes.len());
+    let (configurations, rounds, runs) = (plan.round(0).len(), plan.rounds, outcomes.len());
     page.paragraph(&format!(
-        "Each of {cells} combinations is run {rounds} times, as real processes: a page server and its stations. {runs} runs were \
+        "Each of {configurations} combinations is run {rounds} times, as real processes: a page server and its stations. {runs} runs were \
          made. Every round has all combinations in a random order of its own, with those of one program near each other, and runs \
          are compared within their round alone. Given are medians over the rounds, and between which values the true median lies \
          with a probability of 95 % at least (of fewer than 6 rounds: the least and the greatest value). A run counts if it has \
@@ -111,9 +111,9 @@ fn method(page: &mut Page, plan: &Plan, outcomes: &[Outcome], machine: &Machine)
             &study.models,
             &stations,
             &study.checkpoints,
-            &study.every,
+            &study.intervals,
         ];
-        page::row(&[&study.name], lists.map(|it| it.join(", ")))
+        html::row(&[&study.name], lists.map(|it| it.join(", ")))
     });
     page.table(
         &[
@@ -135,7 +135,7 @@ fn method(page: &mut Page, plan: &Plan, outcomes: &[Outcome], machine: &Machine)
     page.paragraph(&format!("Machine: {hardware}. Plurix {version}, {date}."));
 }
 
-fn threats(page: &mut Page, outcomes: &[Outcome], machine: &Machine) {
+fn write_threats(page: &mut Page, outcomes: &[Outcome], machine: &Machine) {
     page.heading("Threats to validity");
     page.paragraph(&format!(
         "All processes share one machine with {} processors, and no network is between them. The page server takes its processor \
@@ -146,7 +146,7 @@ fn threats(page: &mut Page, outcomes: &[Outcome], machine: &Machine) {
          twenty misses the truth.",
         machine.processors
     ));
-    let failed: Vec<_> = outcomes.iter().filter(|it| it.failure.is_some()).collect();
+    let failed: Vec<_> = outcomes.iter().filter(|it| it.error.is_some()).collect();
     if failed.is_empty() {
         return page.paragraph("No run has failed.");
     }
@@ -155,13 +155,13 @@ fn threats(page: &mut Page, outcomes: &[Outcome], machine: &Machine) {
         failed.len()
     ));
     let rows = failed.iter().map(|it| {
-        let why = it.failure.clone().unwrap_or_default();
-        vec![it.round.to_string(), it.cell.clone(), why]
+        let error = it.error.clone().unwrap_or_default();
+        vec![it.round.to_string(), it.configuration.clone(), error]
     });
     page.table(&["round", "what", "why"], rows);
 }
 
-fn data(page: &mut Page, outcomes: &[Outcome]) {
+fn write_data(page: &mut Page, outcomes: &[Outcome]) {
     page.heading("Data");
     page.paragraph(
         "runs.csv beside this report has a row for each run, with the command that repeats it.",

@@ -20,7 +20,7 @@ const LEGEND_COLUMNS: usize = 3;
 const FONT: (&str, u32) = ("sans-serif", 15);
 const GRID: RGBColor = RGBColor(220, 220, 220);
 /// Colours that differ in brightness, too (Okabe, Ito, "Color universal design", 2008).
-const COLOURS: [RGBColor; 7] = [
+const COLORS: [RGBColor; 7] = [
     RGBColor(0, 0, 0),
     RGBColor(0, 114, 178),
     RGBColor(213, 94, 0),
@@ -31,7 +31,7 @@ const COLOURS: [RGBColor; 7] = [
 ];
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
-type Drawn = Result<(), Box<dyn std::error::Error>>;
+type DrawResult = Result<(), Box<dyn std::error::Error>>;
 
 /// What a plot is called, and its series.
 #[derive(Clone, Copy)]
@@ -89,7 +89,7 @@ impl Plot<'_> {
                 (x - left, y - above)
             };
             for (series, y, it) in &dots {
-                mark(
+                draw_marker(
                     area,
                     *series,
                     [it.low, it.median, it.high].map(|x| pixel(x, *y)),
@@ -107,21 +107,21 @@ impl Plot<'_> {
         })
     }
 
-    /// Draws a curve for each series, along a logarithmic axis called `along`. The axis of estimates has room for `also`, so that
+    /// Draws a curve for each series, along a logarithmic axis called `x_label`. The axis of estimates has room for `also`, so that
     /// plots beside each other are alike.
-    pub(super) fn curves(self, along: &str, curves: &[Curve], also: &[Estimate]) -> String {
+    pub(super) fn curves(self, x_label: &str, curves: &[Curve], also: &[Estimate]) -> String {
         let points = || curves.iter().flatten().filter(|(_, it)| self.can_show(it));
-        let mut places: Vec<f64> = points().map(|(x, _)| *x).collect();
-        places.sort_by(f64::total_cmp);
-        places.dedup();
+        let mut x_values: Vec<f64> = points().map(|(x, _)| *x).collect();
+        x_values.sort_by(f64::total_cmp);
+        x_values.dedup();
         let y = self.axis_for(points().map(|(_, it)| it).chain(also));
-        let (Some(y), Some(first), Some(last)) = (y, places.first(), places.last()) else {
+        let (Some(y), Some(first), Some(last)) = (y, x_values.first(), x_values.last()) else {
             return String::new();
         };
         let x = Axis {
             range: first / 1.4..last * 1.4,
             is_logarithmic: true,
-            ticks: places,
+            ticks: x_values,
         };
         self.frame(HEIGHT - TITLE, |area| {
             let mut chart = ChartBuilder::on(area)
@@ -131,7 +131,7 @@ impl Plot<'_> {
                 .y_label_area_size(58)
                 .build_cartesian_2d(x, y)?;
             let mut mesh = chart.configure_mesh();
-            mesh.disable_x_mesh().x_desc(along).y_desc(self.axis);
+            mesh.disable_x_mesh().x_desc(x_label).y_desc(self.axis);
             mesh.x_label_formatter(&label)
                 .y_label_formatter(&label)
                 .label_style(FONT);
@@ -141,16 +141,16 @@ impl Plot<'_> {
             let (left, above) = area.get_base_pixel();
             for (series, curve) in curves.iter().enumerate() {
                 // A little apart, so that their lines do not hide each other.
-                let aside = 4 * series as i32 - 2 * (curves.len() as i32 - 1);
+                let x_offset = 4 * series as i32 - 2 * (curves.len() as i32 - 1);
                 let pixel = |x: f64, y: f64| {
                     let (x, y) = chart.backend_coord(&(x, y));
-                    (x - left + aside, y - above)
+                    (x - left + x_offset, y - above)
                 };
                 let curve = || curve.iter().filter(|(_, it)| self.can_show(it));
                 let medians: Vec<_> = curve().map(|(x, it)| pixel(*x, it.median)).collect();
-                area.draw(&PathElement::new(medians, colour(series)))?;
+                area.draw(&PathElement::new(medians, color(series)))?;
                 for (x, it) in curve() {
-                    mark(
+                    draw_marker(
                         area,
                         series,
                         [it.low, it.median, it.high].map(|y| pixel(*x, y)),
@@ -166,30 +166,30 @@ impl Plot<'_> {
     }
 
     /// Title and legend, and below them so many pixels for `draw`.
-    fn frame(self, height: u32, draw: impl FnOnce(&Area<'_>) -> Drawn) -> String {
+    fn frame(self, height: u32, draw: impl FnOnce(&Area<'_>) -> DrawResult) -> String {
         // One series needs no legend.
         let series = if self.series.len() > 1 {
             self.series
         } else {
             &[]
         };
-        let head = TITLE + LEGEND_ROW * series.len().div_ceil(LEGEND_COLUMNS) as u32;
+        let header_height = TITLE + LEGEND_ROW * series.len().div_ceil(LEGEND_COLUMNS) as u32;
         let mut svg = String::new();
-        let drawn: Drawn = (|| {
-            let size = (WIDTH, head + height);
-            let paper = SVGBackend::with_string(&mut svg, size).into_drawing_area();
+        let result: DrawResult = (|| {
+            let size = (WIDTH, header_height + height);
+            let canvas = SVGBackend::with_string(&mut svg, size).into_drawing_area();
             let bold = ("sans-serif", 16, FontStyle::Bold).into_font();
-            paper.draw(&Text::new(self.title, (0, 3), bold))?;
-            for (at, name) in series.iter().enumerate() {
-                let x = (at % LEGEND_COLUMNS * 130) as i32 + 8;
-                let y = (TITLE + (at / LEGEND_COLUMNS) as u32 * LEGEND_ROW) as i32 + 6;
-                mark(&paper, at, [(x, y); 3])?;
-                paper.draw(&Text::new(*name, (x + 10, y - 5), FONT))?;
+            canvas.draw(&Text::new(self.title, (0, 3), bold))?;
+            for (index, name) in series.iter().enumerate() {
+                let x = (index % LEGEND_COLUMNS * 130) as i32 + 8;
+                let y = (TITLE + (index / LEGEND_COLUMNS) as u32 * LEGEND_ROW) as i32 + 6;
+                draw_marker(&canvas, index, [(x, y); 3])?;
+                canvas.draw(&Text::new(*name, (x + 10, y - 5), FONT))?;
             }
-            draw(&paper.split_vertically(head).1)?;
-            Ok(paper.present()?)
+            draw(&canvas.split_vertically(header_height).1)?;
+            Ok(canvas.present()?)
         })();
-        drawn.expect("a string has room for a plot");
+        result.expect("a string has room for a plot");
         svg
     }
 
@@ -263,24 +263,24 @@ fn label(value: &f64) -> String {
     ((value * 1e6).round() / 1e6 + 0.0).to_string()
 }
 
-fn colour(series: usize) -> RGBColor {
-    COLOURS[series % COLOURS.len()]
+fn color(series: usize) -> RGBColor {
+    COLORS[series % COLORS.len()]
 }
 
 /// A line from the first pixel to the last one, and at the middle one the sign of a series: a dot, a square, a triangle, a cross,
 /// and hollow ones.
-fn mark(area: &Area<'_>, series: usize, [low, place, high]: [(i32, i32); 3]) -> Drawn {
-    let (filled, hollow) = (colour(series).filled(), colour(series).stroke_width(2));
-    let square = [(place.0 - 4, place.1 - 4), (place.0 + 4, place.1 + 4)];
-    area.draw(&PathElement::new([low, high], colour(series)))?;
-    match series % COLOURS.len() {
-        0 => area.draw(&Circle::new(place, 4, filled))?,
+fn draw_marker(area: &Area<'_>, series: usize, [low, center, high]: [(i32, i32); 3]) -> DrawResult {
+    let (filled, hollow) = (color(series).filled(), color(series).stroke_width(2));
+    let square = [(center.0 - 4, center.1 - 4), (center.0 + 4, center.1 + 4)];
+    area.draw(&PathElement::new([low, high], color(series)))?;
+    match series % COLORS.len() {
+        0 => area.draw(&Circle::new(center, 4, filled))?,
         1 => area.draw(&Rectangle::new(square, filled))?,
-        2 => area.draw(&TriangleMarker::new(place, 6, filled))?,
-        3 => area.draw(&Cross::new(place, 4, hollow))?,
-        4 => area.draw(&Circle::new(place, 4, hollow))?,
+        2 => area.draw(&TriangleMarker::new(center, 6, filled))?,
+        3 => area.draw(&Cross::new(center, 4, hollow))?,
+        4 => area.draw(&Circle::new(center, 4, hollow))?,
         5 => area.draw(&Rectangle::new(square, hollow))?,
-        _ => area.draw(&Cross::new(place, 6, colour(series)))?,
+        _ => area.draw(&Cross::new(center, 6, color(series)))?,
     }
     Ok(())
 }

@@ -3,9 +3,9 @@
 use std::cmp::Ordering;
 
 use super::Sources;
-use super::designs::{coarser, with_units};
-use super::page::{Page, list, ms, percent, phrase};
-use crate::questions::{Study, TIME};
+use super::designs::{block_size_slowdown, with_block_sizes};
+use super::html::{Page, inline_estimate, list, ms, percent};
+use crate::analysis::{Study, TIME};
 use crate::statistics::Estimate;
 
 const ZHOU: &str = "Zhou, Iftode, Singh, Li and others, PPoPP 1997";
@@ -29,7 +29,7 @@ struct Comparison {
 /// From estimates that were below `value` there.
 fn verdict(estimates: &[(&str, Estimate)], value: f64) -> &'static str {
     let count = |side| {
-        let sides = estimates.iter().map(|(_, it)| it.surely_against(value));
+        let sides = estimates.iter().map(|(_, it)| it.significant_cmp(value));
         sides.filter(|it| *it == Some(side)).count()
     };
     match (count(Ordering::Less), count(Ordering::Greater)) {
@@ -41,15 +41,15 @@ fn verdict(estimates: &[(&str, Estimate)], value: f64) -> &'static str {
 }
 
 /// Estimates with their names, in a sentence; none if there are none.
-fn told(estimates: &[(&str, Estimate)], show: fn(f64) -> String) -> Option<String> {
+fn describe(estimates: &[(&str, Estimate)], format_value: fn(f64) -> String) -> Option<String> {
     let parts = estimates
         .iter()
-        .map(|(name, it)| format!("{name} {}", phrase(*it, show)));
+        .map(|(name, it)| format!("{name} {}", inline_estimate(*it, format_value)));
     (!estimates.is_empty()).then(|| list(&parts.collect::<Vec<_>>()))
 }
 
 /// An estimate for each name that has one.
-fn each<'o>(
+fn estimates_by_name<'o>(
     names: Vec<&'o str>,
     estimate: impl Fn(&'o str) -> Option<Estimate>,
 ) -> Vec<(&'o str, Estimate)> {
@@ -65,8 +65,8 @@ pub(super) fn write(page: &mut Page, sources: &Sources<'_, '_>) {
         sources.granularity.and_then(granularity),
         sources.checkpoints.and_then(strategies),
         sources.checkpoints.and_then(costs),
-        sources.checkpoints.and_then(cost_of_logs),
-        sources.deaths.and_then(use_of_logs),
+        sources.checkpoints.and_then(logging_overhead),
+        sources.failures.and_then(logging_recovery),
     ];
     let row = |it: Comparison| {
         [it.source, it.found, &it.here, it.verdict, it.difference]
@@ -90,10 +90,10 @@ pub(super) fn write(page: &mut Page, sources: &Sources<'_, '_>) {
 }
 
 fn models(study: &Study<'_>) -> Option<Comparison> {
-    let runs = study.plain().largest().0.model("weak");
-    let ratios = each(runs.programs(), |it| {
+    let runs = study.baseline().largest().0.model("weak");
+    let ratios = estimates_by_name(runs.programs(), |it| {
         runs.program(it)
-            .against(|it| it.model = "sequential")
+            .paired_with(|it| it.model = "sequential")
             .ratio(TIME)
     });
     Some(Comparison {
@@ -101,7 +101,7 @@ fn models(study: &Study<'_>) -> Option<Comparison> {
         found: "Where pages are the unit, relaxed consistency with homes is faster than sequential for most programs.",
         here: format!(
             "Time on weak memory, against sequential: {}.",
-            told(&ratios, percent)?
+            describe(&ratios, percent)?
         ),
         verdict: verdict(&ratios, 1.0),
         difference: "They had 16 machines and a network; here pages go through the memory of one machine, so that one more \
@@ -110,17 +110,19 @@ fn models(study: &Study<'_>) -> Option<Comparison> {
 }
 
 fn granularity(study: &Study<'_>) -> Option<Comparison> {
-    let runs = with_units(study);
-    let [smallest, .., largest] = runs.values(|it| it.unit_kib)[..] else {
+    let runs = with_block_sizes(study);
+    let [smallest, .., largest] = runs.values(|it| it.block_size_kib)[..] else {
         return None;
     };
-    let coarse = runs.unit(largest);
-    let longer = each(runs.models(), |it| coarser(&coarse.model(it), smallest));
-    let ratios = each(runs.programs(), |program| {
+    let coarse = runs.block_size(largest);
+    let slowdowns = estimates_by_name(runs.models(), |it| {
+        block_size_slowdown(&coarse.model(it), smallest)
+    });
+    let ratios = estimates_by_name(runs.programs(), |program| {
         coarse
             .model("weak")
             .program(program)
-            .against(|it| it.model = "sequential")
+            .paired_with(|it| it.model = "sequential")
             .ratio(TIME)
     });
     Some(Comparison {
@@ -128,8 +130,8 @@ fn granularity(study: &Study<'_>) -> Option<Comparison> {
         found: "Sequential consistency needs a fine grain; relaxed consistency bears a coarse one, and is faster there.",
         here: format!(
             "From {smallest} to {largest} KiB time changes on {}. With {largest} KiB, weak against sequential: {}.",
-            told(&longer, percent)?,
-            told(&ratios, percent)?
+            describe(&slowdowns, percent)?,
+            describe(&ratios, percent)?
         ),
         verdict: verdict(&ratios, 1.0),
         difference: "Their grains went from 64 bytes to a page, and these begin with a page. Few stations share few pages falsely.",
@@ -137,18 +139,18 @@ fn granularity(study: &Study<'_>) -> Option<Comparison> {
 }
 
 fn strategies(study: &Study<'_>) -> Option<Comparison> {
-    let (runs, every) = study.checkpointed().strategy("nonblocking").most_frequent();
-    let ratios = each(runs.models(), |it| {
+    let (runs, interval) = study.checkpointed().strategy("nonblocking").most_frequent();
+    let ratios = estimates_by_name(runs.models(), |it| {
         runs.model(it)
-            .against(|it| it.strategy = "blocking")
+            .paired_with(|it| it.strategy = "blocking")
             .ratio(TIME)
     });
     Some(Comparison {
         source: ELNOZAHY,
         found: "Checkpoints that copy pages when they are written cost less than those for which all wait.",
         here: format!(
-            "Time with nonblocking ones each {every}, against blocking: {}.",
-            told(&ratios, percent)?
+            "Time with nonblocking ones each {interval}, against blocking: {}.",
+            describe(&ratios, percent)?
         ),
         verdict: verdict(&ratios, 1.0),
         difference: "Their disks were behind a network, and their file server had a processor of its own. Here the page server \
@@ -161,28 +163,28 @@ fn costs(study: &Study<'_>) -> Option<Comparison> {
     let share = |model| {
         Some(
             runs.model(model)
-                .cost_of_checkpoint()?
+                .checkpoint_cost()?
                 .map(|it| it / TWO_MINUTES),
         )
     };
-    let shares = each(runs.models(), share);
+    let shares = estimates_by_name(runs.models(), share);
     Some(Comparison {
         source: ELNOZAHY,
         found: "With one checkpoint each two minutes no program ran more than 5.8 % longer.",
         here: format!(
             "From what one costs follow: {}.",
-            told(&shares, |it| format!("{:.3}\u{a0}%", 100.0 * it))?
+            describe(&shares, |it| format!("{:.3}\u{a0}%", 100.0 * it))?
         ),
         verdict: verdict(&shares, HIGHEST_COST),
         difference: "It is computed for two minutes, not measured over them; more pages would change in that time.",
     })
 }
 
-fn cost_of_logs(study: &Study<'_>) -> Option<Comparison> {
+fn logging_overhead(study: &Study<'_>) -> Option<Comparison> {
     let runs = study.checkpointed().strategy("logging");
-    let ratios = each(runs.programs(), |it| {
+    let ratios = estimates_by_name(runs.programs(), |it| {
         runs.program(it)
-            .against(|it| it.strategy = "nonblocking")
+            .paired_with(|it| it.strategy = "nonblocking")
             .ratio(TIME)
     });
     Some(Comparison {
@@ -190,7 +192,7 @@ fn cost_of_logs(study: &Study<'_>) -> Option<Comparison> {
         found: "In memory with homes, logs cost 6 % at most while nothing fails.",
         here: format!(
             "Time with logs, against the same checkpoints without: {}.",
-            told(&ratios, percent)?
+            describe(&ratios, percent)?
         ),
         verdict: verdict(&ratios, 1.06),
         difference: "They logged what passed between stations. Here each keeps all that its workers store, which is dear for a \
@@ -198,21 +200,21 @@ fn cost_of_logs(study: &Study<'_>) -> Option<Comparison> {
     })
 }
 
-fn use_of_logs(study: &Study<'_>) -> Option<Comparison> {
-    let runs = study.with_a_death().strategy("logging");
+fn logging_recovery(study: &Study<'_>) -> Option<Comparison> {
+    let runs = study.with_single_failure().strategy("logging");
     let with = runs.work_lost()?;
     let without = study
-        .with_a_death()
+        .with_single_failure()
         .strategy("nonblocking")
-        .such(|it| runs.models().contains(&it.model.as_str()));
+        .filter(|it| runs.models().contains(&it.model.as_str()));
     let without = without.work_lost()?;
     Some(Comparison {
         source: KONGMUNVATTANA,
         found: "Recovery from logs is 55 % to 84 % faster than to compute again.",
         here: format!(
             "A death loses {} with logs, and {} without.",
-            phrase(with, ms),
-            phrase(without, ms)
+            inline_estimate(with, ms),
+            inline_estimate(without, ms)
         ),
         verdict: verdict(&[("", with)], without.median),
         difference: "There a station that recovered had no network to wait for. Here messages are cheap, and the successor \

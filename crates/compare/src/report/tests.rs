@@ -4,61 +4,70 @@ use plurix_estimate::{Estimate, Model, Speed, Strategy};
 use serde_json::json;
 
 use super::*;
-use crate::cell::{Cell, Faults};
+use crate::configuration::{Configuration, Faults};
 
 /// A checkpoint costs 20 ms, a blocking one 80; a death loses half an interval; transactions take twice as long.
-fn made_up(round: u32, cell: &Cell) -> Outcome {
-    let (cost_s, every_s) = cell.checkpoints.as_ref().map_or((0.0, 0.0), |it| {
-        let ms: f64 = it.every.trim_end_matches("ms").parse().expect("a time");
+fn synthetic_outcome(round: u32, configuration: &Configuration) -> Outcome {
+    let (cost_s, interval_s) = configuration.checkpoints.as_ref().map_or((0.0, 0.0), |it| {
+        let ms: f64 = it.interval.trim_end_matches("ms").parse().expect("a time");
         let cost_s = match it.strategy.as_str() {
             "nonblocking" => 0.02,
             _ => 0.08,
         };
         (cost_s, ms / 1e3)
     });
-    let slow = if cell.model == "weak" { 1.0 } else { 2.0 };
-    let plain_s = slow * 36.0 / f64::from(cell.stations);
-    let taken = if every_s > 0.0 {
-        (18.0 / every_s).round()
+    let slowdown = if configuration.model == "weak" {
+        1.0
+    } else {
+        2.0
+    };
+    let baseline_s = slowdown * 36.0 / f64::from(configuration.stations);
+    let taken = if interval_s > 0.0 {
+        (18.0 / interval_s).round()
     } else {
         0.0
     };
-    let deaths = match cell.faults {
+    let failures = match configuration.faults {
         Faults::None => 0,
-        Faults::One => 1,
-        Faults::Each(seconds) => (plain_s / seconds) as usize,
+        Faults::Single => 1,
+        Faults::Periodic(seconds) => (baseline_s / seconds) as usize,
     };
     let result = json!({
         "verified": true,
-        "work_s": plain_s + taken * cost_s + deaths as f64 * every_s / 2.0,
+        "work_s": baseline_s + taken * cost_s + failures as f64 * interval_s / 2.0,
         "facts": { "recovery lines": taken as u64, "bytes": 10_000_000, "checksum": "right" },
-        "deaths": vec![0; deaths],
+        "deaths": vec![0; failures],
     });
-    Outcome::new(round, cell, every_s, &cell.arguments(plain_s, 0, round))
-        .with(Ok(result), Some("right"))
+    Outcome::new(
+        round,
+        configuration,
+        interval_s,
+        &configuration.arguments(baseline_s, 0, round),
+    )
+    .with_result(Ok(result), Some("right"))
 }
 
-fn estimated(stations: u16) -> Estimated {
-    let other = |strategy, lost, to_the_beginning| Estimate {
+fn simulation(stations: u16) -> Simulation {
+    let estimate = |strategy, work_lost, restart_fraction| Estimate {
         strategy,
         checkpoints: 20.0,
         forced: 0.0,
         saved_bytes: 3_000_000,
         logged_bytes: 0,
-        stations_back: 64.0,
-        lost,
+        stations_rolled_back: 64.0,
+        work_lost,
         checkpoints_lost: 0.0,
-        to_the_beginning,
+        restart_fraction,
     };
-    Estimated {
+    Simulation {
         study: "designs".to_owned(),
         program: "jacobi".to_owned(),
         stations,
-        is_near: stations == 2,
+        is_single_host: stations == 2,
         speeds: vec![Speed {
             model: Model::Weak,
-            lines: 0,
-            again: 0,
+            checkpoints: 0,
+            retries: 0,
             // With more threads, the recording has more work.
             seconds: 2.0 / f64::from(stations).sqrt(),
             speed_up: 0.75 * f64::from(stations),
@@ -67,27 +76,31 @@ fn estimated(stations: u16) -> Estimated {
             bytes: 5_000_000,
         }],
         estimates: vec![
-            other(Strategy::Coordinated, 0.5, 0.0),
-            other(Strategy::Independent, 14.0, 0.9),
+            estimate(Strategy::Coordinated, 0.5, 0.0),
+            estimate(Strategy::Independent, 14.0, 0.9),
         ],
     }
 }
 
 #[test]
-fn a_report_says_what_the_figures_show_and_names_what_has_failed() {
+fn report_states_findings_and_lists_failed_runs() {
     let plan: Plan = Plan::built_in("paper")
         .expect("it is")
         .parse()
         .expect("a plan");
     let mut outcomes = Vec::new();
     for round in 0..plan.rounds {
-        outcomes.extend(plan.round(round).iter().map(|cell| made_up(round, cell)));
+        outcomes.extend(
+            plan.round(round)
+                .iter()
+                .map(|configuration| synthetic_outcome(round, configuration)),
+        );
     }
-    let cell = &plan.round(0)[0];
-    let run = || Outcome::new(9, cell, 0.0, &[]);
-    outcomes.push(run().with(Err("a <strange> end".to_owned()), None));
+    let configuration = &plan.round(0)[0];
+    let run = || Outcome::new(9, configuration, 0.0, &[]);
+    outcomes.push(run().with_result(Err("a <strange> end".to_owned()), None));
     let wrong = json!({ "verified": true, "facts": { "checksum": "wrong" } });
-    outcomes.push(run().with(Ok(wrong), Some("right")));
+    outcomes.push(run().with_result(Ok(wrong), Some("right")));
     let machine = Machine {
         hardware: "a small one".to_owned(),
         processors: 2,
@@ -95,8 +108,8 @@ fn a_report_says_what_the_figures_show_and_names_what_has_failed() {
         date: "today".to_owned(),
     };
     let page =
-        write_page(&plan, &outcomes, &[2, 64].map(estimated), &machine).replace('\u{a0}', " ");
-    for part in [
+        render_report(&plan, &outcomes, &[2, 64].map(simulation), &machine).replace('\u{a0}', " ");
+    for expected in [
         "Taken each 50ms, nonblocking checkpoints on sequential memory cost least: running time changes by +20 % (+20 % to +20 %).",
         "On weak memory nonblocking costs +40 %; blocking (+160 %), logging (+160 %) and snooping (+160 %) surely more.",
         "weak memory is fastest for all; sequential memory takes up to 2.0 times as long as the best",
@@ -111,8 +124,8 @@ fn a_report_says_what_the_figures_show_and_names_what_has_failed() {
         "a &lt;strange&gt; end",
         "<svg",
     ] {
-        assert!(page.contains(part), "{part}: {}", &page[..5000]);
+        assert!(page.contains(expected), "{expected}: {}", &page[..5000]);
     }
-    let nothing = write_page(&plan, &[], &[], &machine);
-    assert!(nothing.contains("Too few runs have succeeded"));
+    let empty_report = render_report(&plan, &[], &[], &machine);
+    assert!(empty_report.contains("Too few runs have succeeded"));
 }

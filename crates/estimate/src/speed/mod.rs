@@ -12,9 +12,9 @@
 //! protocol's own work is that for a message and for its bytes. A trace has no values, so each store changes all of its bytes. The
 //! memory of a processor, which is better used if each station has a part of the data, is as it was for the recording.
 
+mod dirty_bytes;
 mod heap;
 mod network;
-mod stored;
 mod team;
 
 use std::ops::Range;
@@ -24,9 +24,9 @@ use plurix_wire::{Coherence, Consistency, PageNumber};
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
-use crate::script::{Access, PAGE_BYTES, Script, paces};
+use crate::script::{Access, PAGE_BYTES, Script, work_rates};
 pub use network::Network;
-use network::Wires;
+use network::SimNetwork;
 
 /// In picoseconds, in which the network counts.
 const SECOND: f64 = 1e12;
@@ -68,7 +68,7 @@ impl Model {
     }
 
     /// About what each of so many stations knows of the others and of so many pages, in bytes.
-    fn bytes_each(self, stations: u64, pages: u64) -> u64 {
+    fn bytes_per_station(self, stations: u64, pages: u64) -> u64 {
         match self {
             Self::Weak => 64 * stations + 4 * pages,
             Self::Sequential => 64 * stations + 16 * pages,
@@ -79,9 +79,9 @@ impl Model {
 
 /// Recovery lines of a team on weak or sequential pages.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Lines {
+pub struct CheckpointPolicy {
     /// From one to the next at least, in seconds.
-    pub every: f64,
+    pub interval: f64,
     /// Workers wait until the page server has all of one.
     pub is_blocking: bool,
 }
@@ -92,7 +92,7 @@ pub struct Cluster {
     /// What is between its machines.
     pub network: Network,
     /// When lines are taken. Transactional teams have none.
-    pub lines: Option<Lines>,
+    pub checkpoints: Option<CheckpointPolicy>,
 }
 
 /// How fast a program would be.
@@ -111,38 +111,38 @@ pub struct Speed {
     /// Bytes in them.
     pub bytes: u64,
     /// Recovery lines that were taken.
-    pub lines: u64,
+    pub checkpoints: u64,
     /// Transactions that ran again.
-    pub again: u64,
+    pub retries: u64,
 }
 
 /// What was counted.
-struct Figures {
+struct Counters {
     /// In picoseconds.
-    took: u64,
+    elapsed: u64,
     pages: u64,
     messages: u64,
     bytes: u64,
-    lines: u64,
-    again: u64,
+    checkpoints: u64,
+    retries: u64,
 }
 
-impl Figures {
-    fn of<M>(took: u64, wires: &Wires<M>) -> Self {
-        let (messages, bytes) = (wires.messages.get(), wires.bytes.get());
+impl Counters {
+    fn new<M>(elapsed: u64, network: &SimNetwork<M>) -> Self {
+        let (messages, bytes) = (network.messages.get(), network.bytes.get());
         Self {
-            took,
+            elapsed,
             pages: 0,
             messages,
             bytes,
-            lines: 0,
-            again: 0,
+            checkpoints: 0,
+            retries: 0,
         }
     }
 }
 
 /// The page of an access, and its bytes there.
-fn place(access: &Access) -> (PageNumber, Range<usize>) {
+fn page_and_range(access: &Access) -> (PageNumber, Range<usize>) {
     let page = PageNumber((access.range.start / PAGE_BYTES) as u32);
     let at = |offset: u64| (offset - page.offset()) as usize;
     (page, at(access.range.start)..at(access.range.end))
@@ -150,15 +150,15 @@ fn place(access: &Access) -> (PageNumber, Range<usize>) {
 
 /// What the program's own work takes, in seconds, if one station does all of it.
 #[must_use]
-pub fn work(workers: &[Vec<Event>]) -> f64 {
-    let of = |event: &Event| match *event {
-        Event::Work(microseconds) => microseconds as f64 / 1e6,
+pub fn total_work(workers: &[Vec<Event>]) -> f64 {
+    let seconds_of = |event: &Event| match *event {
+        Event::Compute(microseconds) => microseconds as f64 / 1e6,
         _ => 0.0,
     };
-    workers.iter().flatten().map(of).sum()
+    workers.iter().flatten().map(seconds_of).sum()
 }
 
-/// Plays what each worker did on a station of its own. The same gives the same figures. `told` is called each time that a phase has
+/// Plays what each worker did on a station of its own. The same gives the same figures. `on_phase_end` is called each time that a phase has
 /// ended.
 ///
 /// # Errors
@@ -167,38 +167,54 @@ pub fn simulate(
     workers: &[Vec<Event>],
     model: Model,
     cluster: Cluster,
-    told: &dyn Fn(),
+    on_phase_end: &dyn Fn(),
 ) -> Result<Speed, Error> {
-    let (stations, pages) = (workers.len() as u64, pages_of(workers)?);
-    let bytes = stations.saturating_mul(model.bytes_each(stations, pages.into()));
+    let (stations, pages) = (workers.len() as u64, validate_and_count_pages(workers)?);
+    let bytes = stations.saturating_mul(model.bytes_per_station(stations, pages.into()));
     if bytes > BYTES_MAX {
         return Err(Error::TooLarge {
             gibibytes: bytes >> 30,
         });
     }
-    let paces: Vec<_> = workers.iter().map(|events| paces(events)).collect();
-    let scripts = workers.iter().zip(&paces);
+    let rates: Vec<_> = workers.iter().map(|events| work_rates(events)).collect();
+    let scripts = workers.iter().zip(&rates);
     let scripts = scripts
-        .map(|(events, paces)| Script::new(events, paces))
+        .map(|(events, rates)| Script::new(events, rates))
         .collect();
-    let figures = match model {
-        Model::Weak => team::run(scripts, pages, Consistency::Weak, cluster, told),
-        Model::Sequential => team::run(scripts, pages, Consistency::Sequential, cluster, told),
-        Model::Transactional => heap::run(scripts, pages, Coherence::Update, cluster.network, told),
-        Model::Invalidate => {
-            heap::run(scripts, pages, Coherence::Invalidate, cluster.network, told)
-        }
+    let counters = match model {
+        Model::Weak => team::run(scripts, pages, Consistency::Weak, cluster, on_phase_end),
+        Model::Sequential => team::run(
+            scripts,
+            pages,
+            Consistency::Sequential,
+            cluster,
+            on_phase_end,
+        ),
+        Model::Transactional => heap::run(
+            scripts,
+            pages,
+            Coherence::Update,
+            cluster.network,
+            on_phase_end,
+        ),
+        Model::Invalidate => heap::run(
+            scripts,
+            pages,
+            Coherence::Invalidate,
+            cluster.network,
+            on_phase_end,
+        ),
     };
-    let Figures {
-        took,
+    let Counters {
+        elapsed,
         pages,
         messages,
         bytes,
-        lines,
-        again,
-    } = figures?;
-    let seconds = took.max(1) as f64 / SECOND;
-    let speed_up = work(workers) / seconds;
+        checkpoints,
+        retries,
+    } = counters?;
+    let seconds = elapsed.max(1) as f64 / SECOND;
+    let speed_up = total_work(workers) / seconds;
     Ok(Speed {
         model,
         seconds,
@@ -206,13 +222,13 @@ pub fn simulate(
         pages,
         messages,
         bytes,
-        lines,
-        again,
+        checkpoints,
+        retries,
     })
 }
 
 /// How many pages the workers need. Looks as well at what protocols take for granted: that who gives a lock back has it.
-fn pages_of(workers: &[Vec<Event>]) -> Result<u32, Error> {
+fn validate_and_count_pages(workers: &[Vec<Event>]) -> Result<u32, Error> {
     let mut end = 1;
     for events in workers {
         let mut held = Vec::new();
@@ -221,10 +237,10 @@ fn pages_of(workers: &[Vec<Event>]) -> Result<u32, Error> {
                 Event::Read(at, bytes) | Event::Write(at, bytes) => {
                     end = end.max(at.saturating_add(bytes))
                 }
-                Event::Race(at) => end = end.max(at.saturating_add(8)),
+                Event::RacyAccess(at) => end = end.max(at.saturating_add(8)),
                 Event::Lock(lock) => held.push(lock),
                 Event::Unlock(lock) if held.extract_if(.., |it| *it == lock).count() == 0 => {
-                    return Err(network::refused(
+                    return Err(network::protocol_error(
                         "a worker gives a lock back that it does not have",
                     ));
                 }

@@ -48,63 +48,63 @@ impl Default for Network {
 pub(super) trait Machines {
     type Message;
 
-    fn wires(&self) -> &Wires<Self::Message>;
+    fn network(&self) -> &SimNetwork<Self::Message>;
 
     /// A message has come.
-    fn hear(&self, from: usize, to: usize, message: Self::Message) -> Result<(), Error>;
+    fn deliver(&self, from: usize, to: usize, message: Self::Message) -> Result<(), Error>;
 
     /// Something has happened at a machine: it sends what it has to say.
     fn flush(&self, machine: usize) -> Result<(), Error>;
 }
 
 /// What a worker does from its beginning to its end.
-pub(super) type Life<'w> = Pin<Box<dyn Future<Output = Result<(), Error>> + 'w>>;
+pub(super) type WorkerFuture<'w> = Pin<Box<dyn Future<Output = Result<(), Error>> + 'w>>;
 
 enum Event<M> {
     Wake,
     /// It has come as far as the receiver's link, which takes so long for it.
     Arrive(u64, Box<(usize, M)>),
-    Hear(Box<(usize, M)>),
+    Deliver(Box<(usize, M)>),
 }
 
 /// By time, and then as they were entered; each with its machine.
-type Agenda<M> = BTreeMap<(u64, u64), (usize, Event<M>)>;
+type EventQueue<M> = BTreeMap<(u64, u64), (usize, Event<M>)>;
 
 /// A machine's connection to the switch.
 #[derive(Debug, Clone, Copy, Default)]
 struct Link {
     /// When all has gone that it was to send,
-    sent: u64,
+    send_busy_until: u64,
     /// and all has come that has reached it.
-    received: u64,
+    receive_busy_until: u64,
     /// When it was last said that its machine shall wake.
     alarm: u64,
 }
 
 /// All that is under way. Times are in picoseconds.
-pub(super) struct Wires<M> {
-    way: u64,
+pub(super) struct SimNetwork<M> {
+    propagation_delay: u64,
     per_byte: f64,
     per_message: u64,
     now: Cell<u64>,
-    events: RefCell<Agenda<M>>,
-    entered: Cell<u64>,
+    events: RefCell<EventQueue<M>>,
+    next_sequence: Cell<u64>,
     links: RefCell<Vec<Link>>,
     frame: RefCell<Vec<u8>>,
     pub(super) messages: Cell<u64>,
     pub(super) bytes: Cell<u64>,
 }
 
-impl<M> Wires<M> {
+impl<M> SimNetwork<M> {
     pub(super) fn new(machines: usize, network: Network) -> Self {
         let per_message = network.per_message.min(network.round_trip / 4.0);
         Self {
-            way: ((network.round_trip / 2.0 - 2.0 * per_message) * SECOND) as u64,
+            propagation_delay: ((network.round_trip / 2.0 - 2.0 * per_message) * SECOND) as u64,
             per_byte: SECOND / network.bandwidth,
             per_message: (per_message * SECOND) as u64,
             now: Cell::new(0),
             events: RefCell::default(),
-            entered: Cell::new(0),
+            next_sequence: Cell::new(0),
             links: RefCell::new(vec![Link::default(); machines]),
             frame: RefCell::default(),
             messages: Cell::new(0),
@@ -122,34 +122,34 @@ impl<M> Wires<M> {
     }
 
     /// How long the frame of a message is; nothing if no frame can hold it.
-    pub(super) fn length(&self, message: &impl Message) -> Option<u64> {
+    pub(super) fn frame_len(&self, message: &impl Message) -> Option<u64> {
         let mut frame = self.frame.borrow_mut();
         frame.clear();
-        let lent = frame::encode_lending(message, &mut frame, |_| true).ok()?;
-        let lent = lent.iter().map(|lent| lent.bytes.len());
-        Some((frame.len() + lent.sum::<usize>()) as u64)
+        let payloads = frame::encode_vectored(message, &mut frame, |_| true).ok()?;
+        let payloads = payloads.iter().map(|payloads| payloads.bytes.len());
+        Some((frame.len() + payloads.sum::<usize>()) as u64)
     }
 
     /// Sends a message of so many bytes.
     pub(super) fn send(&self, from: usize, to: usize, message: M, bytes: u64) {
         self.messages.update(|messages| messages + 1);
         self.bytes.update(|sum| sum + bytes);
-        let passing = (bytes as f64 * self.per_byte) as u64 + self.per_message;
+        let transfer_time = (bytes as f64 * self.per_byte) as u64 + self.per_message;
         let link = &mut self.links.borrow_mut()[from];
-        let begin = link.sent.max(self.now());
-        link.sent = begin + passing;
+        let begin = link.send_busy_until.max(self.now());
+        link.send_busy_until = begin + transfer_time;
         // Its first byte is there while the last ones leave.
-        let arrival = begin + self.per_message + self.way;
-        self.enter(
+        let arrival = begin + self.per_message + self.propagation_delay;
+        self.schedule(
             arrival,
             to,
-            Event::Arrive(passing, Box::new((from, message))),
+            Event::Arrive(transfer_time, Box::new((from, message))),
         );
     }
 
     /// When a machine has sent all that it was to send.
-    pub(super) fn free(&self, machine: usize) -> u64 {
-        self.links.borrow()[machine].sent
+    pub(super) fn send_idle_at(&self, machine: usize) -> u64 {
+        self.links.borrow()[machine].send_busy_until
     }
 
     /// Has a machine look again at that time.
@@ -157,43 +157,43 @@ impl<M> Wires<M> {
         let at = at.max(self.now());
         let alarm = std::mem::replace(&mut self.links.borrow_mut()[machine].alarm, at);
         if alarm != at || at == self.now() {
-            self.enter(at, machine, Event::Wake);
+            self.schedule(at, machine, Event::Wake);
         }
     }
 
     /// The same, when a protocol wants it.
-    pub(super) fn wake_for(&self, machine: usize, due: Time) {
+    pub(super) fn wake_at_timeout(&self, machine: usize, due: Time) {
         if due < NEVER {
             self.wake(machine, due.0.max(self.time().0 + 1) * NANOSECOND);
         }
     }
 
     /// The worker of a machine does nothing that others see for so long.
-    pub(super) async fn sleep(&self, machine: usize, span: u64) {
-        let end = self.now() + span;
-        if span > 0 {
-            self.enter(end, machine, Event::Wake);
-            until(|| (self.now() >= end).then_some(())).await;
+    pub(super) async fn sleep(&self, machine: usize, duration: u64) {
+        let end = self.now() + duration;
+        if duration > 0 {
+            self.schedule(end, machine, Event::Wake);
+            wait_until(|| (self.now() >= end).then_some(())).await;
         }
     }
 
-    fn enter(&self, at: u64, machine: usize, event: Event<M>) {
-        let key = (at, self.entered.replace(self.entered.get() + 1));
+    fn schedule(&self, at: u64, machine: usize, event: Event<M>) {
+        let key = (at, self.next_sequence.replace(self.next_sequence.get() + 1));
         self.events.borrow_mut().insert(key, (machine, event));
     }
 
     /// Goes on to the next thing that a machine notices: a message and who has sent it, or just the time.
-    fn next(&self) -> Option<(usize, Option<(usize, M)>)> {
+    fn next_event(&self) -> Option<(usize, Option<(usize, M)>)> {
         loop {
             let ((now, _), (machine, event)) = self.events.borrow_mut().pop_first()?;
             self.now.set(now);
             match event {
                 Event::Wake => return Some((machine, None)),
-                Event::Hear(message) => return Some((machine, Some(*message))),
-                Event::Arrive(passing, message) => {
+                Event::Deliver(message) => return Some((machine, Some(*message))),
+                Event::Arrive(transfer_time, message) => {
                     let link = &mut self.links.borrow_mut()[machine];
-                    link.received = link.received.max(now) + passing;
-                    self.enter(link.received, machine, Event::Hear(message));
+                    link.receive_busy_until = link.receive_busy_until.max(now) + transfer_time;
+                    self.schedule(link.receive_busy_until, machine, Event::Deliver(message));
                 }
             }
         }
@@ -201,26 +201,29 @@ impl<M> Wires<M> {
 }
 
 /// Waits until `ready` returns something; it is asked whenever anything happens at the worker's machine.
-pub(super) async fn until<R>(mut ready: impl FnMut() -> Option<R>) -> R {
+pub(super) async fn wait_until<R>(mut ready: impl FnMut() -> Option<R>) -> R {
     poll_fn(|_| ready().map_or(Poll::Pending, Poll::Ready)).await
 }
 
 /// Lets time pass until all `workers` have come to their end, or without any until nothing happens any more; returns how long that
 /// took.
-pub(super) fn play(machines: &impl Machines, workers: Vec<Life<'_>>) -> Result<u64, Error> {
-    let wires = machines.wires();
-    let (begin, mut waiting) = (wires.now(), workers.len());
+pub(super) fn run_to_completion(
+    machines: &impl Machines,
+    workers: Vec<WorkerFuture<'_>>,
+) -> Result<u64, Error> {
+    let network = machines.network();
+    let (begin, mut waiting) = (network.now(), workers.len());
     let mut workers: Vec<_> = workers.into_iter().map(Some).collect();
-    (0..waiting).for_each(|worker| wires.wake(worker, begin));
+    (0..waiting).for_each(|worker| network.wake(worker, begin));
     let context = &mut Context::from_waker(Waker::noop());
-    while let Some((machine, message)) = wires.next() {
+    while let Some((machine, message)) = network.next_event() {
         if let Some((from, message)) = message {
-            machines.hear(from, machine, message)?;
+            machines.deliver(from, machine, message)?;
         }
-        if let Some(Some(life)) = workers.get_mut(machine)
-            && let Poll::Ready(ended) = life.as_mut().poll(context)
+        if let Some(Some(future)) = workers.get_mut(machine)
+            && let Poll::Ready(result) = future.as_mut().poll(context)
         {
-            ended?;
+            result?;
             workers[machine] = None;
             waiting -= 1;
             if waiting == 0 {
@@ -230,12 +233,12 @@ pub(super) fn play(machines: &impl Machines, workers: Vec<Life<'_>>) -> Result<u
         machines.flush(machine)?;
     }
     match waiting {
-        0 => Ok(wires.now() - begin),
-        _ => Err(Error::Stuck { waiting }),
+        0 => Ok(network.now() - begin),
+        _ => Err(Error::Deadlock { waiting }),
     }
 }
 
 /// A protocol refuses something.
-pub(super) fn refused(error: impl ToString) -> Error {
-    Error::Refused(error.to_string())
+pub(super) fn protocol_error(error: impl ToString) -> Error {
+    Error::Protocol(error.to_string())
 }

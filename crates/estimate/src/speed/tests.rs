@@ -6,14 +6,14 @@ const PHASES: u64 = 10;
 
 /// What workers do in each phase, which takes each of them a millisecond.
 fn phases(workers: u64, phase: impl Fn(u64, u64) -> Vec<Event>) -> Vec<Vec<Event>> {
-    let end = [Event::Work(1000), Event::EndPhase];
-    let of = |worker| {
+    let end = [Event::Compute(1000), Event::EndPhase];
+    let events_of = |worker| {
         (0..PHASES)
-            .flat_map(|at| [phase(worker, at), end.to_vec()])
+            .flat_map(|index| [phase(worker, index), end.to_vec()])
             .flatten()
             .collect()
     };
-    (0..workers).map(of).collect()
+    (0..workers).map(events_of).collect()
 }
 
 fn speeds(workers: &[Vec<Event>]) -> [Speed; 4] {
@@ -33,11 +33,11 @@ fn ring(workers: u64) -> Vec<Vec<Event>> {
 }
 
 #[test]
-fn who_shares_nothing_waits_for_nobody_but_at_barriers() {
-    let alone = phases(8, |worker, _| {
+fn workers_without_sharing_wait_only_at_barriers() {
+    let disjoint = phases(8, |worker, _| {
         vec![Event::Write(2 * PAGE_BYTES * worker, 4096)]
     });
-    let [weak, sequential, update, invalidate] = speeds(&alone);
+    let [weak, sequential, update, invalidate] = speeds(&disjoint);
     for found in [weak, sequential] {
         assert_eq!(found.pages, 0, "{found:?}");
         // A message there and one back for each of the others: at each barrier, and for its page.
@@ -49,30 +49,35 @@ fn who_shares_nothing_waits_for_nobody_but_at_barriers() {
             found.bytes > 8 * PHASES * PAGE_BYTES,
             "all passes the page server: {found:?}"
         );
-        assert_eq!(found.again, 0, "{found:?}");
+        assert_eq!(found.retries, 0, "{found:?}");
     }
 }
 
 #[test]
-fn two_that_write_one_line_merge_take_turns_or_run_again() {
+fn false_sharing_causes_merges_transfers_or_retries() {
     let halves = phases(2, |worker, _| vec![Event::Write(32 * worker, 32)]);
     let [weak, sequential, update, _] = speeds(&halves);
     assert!(weak.pages <= PHASES && weak.speed_up > 1.8, "{weak:?}");
     assert!(sequential.pages >= PHASES - 1, "{sequential:?}");
-    assert_eq!(update.again, PHASES, "{update:?}");
+    assert_eq!(update.retries, PHASES, "{update:?}");
     assert!(update.speed_up < 1.0, "{update:?}");
 }
 
 #[test]
-fn locks_flags_and_counters_hold_workers_up_on_all_models() {
+fn synchronization_delays_workers_under_all_models() {
     let chain = phases(70, |worker, phase| {
-        let (step, flag) = (Event::Write(0, 8), worker as u32);
-        let mut events = vec![Event::Count(0, 1), Event::Lock(3), step, Event::Unlock(3)];
+        let (write, flag) = (Event::Write(0, 8), worker as u32);
+        let mut events = vec![
+            Event::FetchAdd(0, 1),
+            Event::Lock(3),
+            write,
+            Event::Unlock(3),
+        ];
         events.extend([
-            Event::Await(flag, (phase + 1) * worker.min(1)),
-            Event::Work(100),
+            Event::WaitFlag(flag, (phase + 1) * worker.min(1)),
+            Event::Compute(100),
         ]);
-        events.extend([Event::Raise(flag + 1, phase + 1), Event::Meet]);
+        events.extend([Event::SetFlag(flag + 1, phase + 1), Event::Barrier]);
         events
     });
     for found in speeds(&chain) {
@@ -81,7 +86,7 @@ fn locks_flags_and_counters_hold_workers_up_on_all_models() {
 }
 
 #[test]
-fn a_thousand_stations_each_get_their_neighbours_page_in_each_phase() {
+fn ring_of_1000_stations_fetches_a_page_per_station_and_phase() {
     let workers = ring(1000);
     for model in [Model::Weak, Model::Sequential] {
         let found = simulate(&workers, model, Cluster::default(), &|| ()).unwrap();
@@ -92,47 +97,47 @@ fn a_thousand_stations_each_get_their_neighbours_page_in_each_phase() {
 }
 
 #[test]
-fn lines_cost_what_the_page_server_takes_in_and_most_if_workers_wait() {
+fn blocking_checkpoints_cost_more_than_nonblocking_ones() {
     let workers = ring(100);
     let run = |is_blocking: Option<bool>| {
-        let lines = is_blocking.map(|is_blocking| Lines {
-            every: 0.0,
+        let checkpoints = is_blocking.map(|is_blocking| CheckpointPolicy {
+            interval: 0.0,
             is_blocking,
         });
         let cluster = Cluster {
-            lines,
+            checkpoints,
             ..Cluster::default()
         };
         simulate(&workers, Model::Weak, cluster, &|| ()).unwrap()
     };
-    let [none, running, blocking] = [None, Some(false), Some(true)].map(run);
-    assert_eq!([none.lines, blocking.lines], [0, PHASES]);
+    let [none, nonblocking, blocking] = [None, Some(false), Some(true)].map(run);
+    assert_eq!([none.checkpoints, blocking.checkpoints], [0, PHASES]);
     assert!(blocking.bytes > none.bytes + PHASES * 100 * PAGE_BYTES);
-    assert!(none.seconds < running.seconds && running.seconds < blocking.seconds);
-    assert_eq!(run(Some(false)), running, "the same each time");
+    assert!(none.seconds < nonblocking.seconds && nonblocking.seconds < blocking.seconds);
+    assert_eq!(run(Some(false)), nonblocking, "the same each time");
 }
 
 #[test]
-fn what_cannot_be_played_is_told() {
-    let play =
+fn invalid_traces_are_rejected() {
+    let run =
         |events: &[Event], model| simulate(&[events.to_vec()], model, Cluster::default(), &|| ());
-    let late = [Event::Write(0, 8), Event::Meet, Event::EndPhase];
-    assert!(play(&late, Model::Weak).is_ok());
+    let late = [Event::Write(0, 8), Event::Barrier, Event::EndPhase];
+    assert!(run(&late, Model::Weak).is_ok());
     assert!(matches!(
-        play(&late, Model::Transactional),
+        run(&late, Model::Transactional),
         Err(Error::NotTransactional(_))
     ));
     for model in Model::ALL {
         assert_eq!(
-            play(&[Event::Await(1, 1)], model),
-            Err(Error::Stuck { waiting: 1 })
+            run(&[Event::WaitFlag(1, 1)], model),
+            Err(Error::Deadlock { waiting: 1 })
         );
         assert!(matches!(
-            play(&[Event::Unlock(1)], model),
-            Err(Error::Refused(_))
+            run(&[Event::Unlock(1)], model),
+            Err(Error::Protocol(_))
         ));
         assert!(matches!(
-            play(&[Event::Read(1 << 60, 1)], model),
+            run(&[Event::Read(1 << 60, 1)], model),
             Err(Error::TooLarge { .. })
         ));
     }

@@ -9,35 +9,39 @@ use plurix::collections::{Counter, HeapMap};
 use plurix::{Cluster, Station};
 use plurix_apps::bank::SplitMix64;
 
-use super::ordered::{READS, WRITES, key, reads, writes};
-use crate::figure::{Figure, Target, median};
-use crate::process::{Server, ServerKind, Transport};
-use crate::rounds::{Extent, Plan};
+use super::ordered_collections::{READS_PER_TX, WRITES_PER_TX, key, measure_reads, measure_writes};
+use crate::measurement::{Measurement, Target, format_median};
+use crate::process::{Server, ServerConfig, Transport};
+use crate::timing::{Plan, Scale};
 
 type Map = HeapMap<u64, u64>;
 
 /// Entries of the map that stations work on at once.
-const SHARED: u64 = 1_000_000;
+const SHARED_MAP_ENTRIES: u64 = 1_000_000;
 
-pub(crate) fn run(plan: &Plan) -> Result<Vec<Figure>> {
-    let is_quick = plan.extent == Extent::Quick;
-    let mut figures = Vec::new();
+pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    let is_quick = plan.scale == Scale::Quick;
+    let mut measurements = Vec::new();
     for size in [100_000, 1_000_000] {
         if size == 100_000 || !is_quick {
-            figures.push(gets(plan, size)?);
+            measurements.push(gets(plan, size)?);
         }
     }
-    figures.push(inserts_by_rings(plan)?);
-    figures.push(inserts_in_process(plan)?);
-    figures.push(adds(plan)?);
-    let shared = if is_quick { 100_000 } else { SHARED };
+    measurements.push(inserts_over_shm(plan)?);
+    measurements.push(inserts_in_process(plan)?);
+    measurements.push(counter_adds(plan)?);
+    let shared = if is_quick {
+        100_000
+    } else {
+        SHARED_MAP_ENTRIES
+    };
     for stations in [2, 4] {
-        figures.push(conflicts(plan, stations, shared)?);
+        measurements.push(conflicts(plan, stations, shared)?);
     }
-    Ok(figures)
+    Ok(measurements)
 }
 
-fn filled(station: &mut Station, size: u64) -> Result<Map> {
+fn filled_map(station: &mut Station, size: u64) -> Result<Map> {
     let map = station.transaction(Map::create)?;
     for first in (0..size).step_by(10_000) {
         let entries = (first..size.min(first + 10_000)).map(|index| (key(index), index));
@@ -46,98 +50,102 @@ fn filled(station: &mut Station, size: u64) -> Result<Map> {
     Ok(map)
 }
 
-fn gets(plan: &Plan, size: u64) -> Result<Figure> {
+fn gets(plan: &Plan, size: u64) -> Result<Measurement> {
     let mut cluster = Cluster::local(1)?;
     let station = &mut cluster.stations()[0];
-    let map = filled(station, size)?;
-    let model: HashMap<u64, u64> = (0..size).map(|index| (key(index), index)).collect();
-    let wanted = |number: u64| key(SplitMix64::new(number).below(size));
-    let rounds = reads(
+    let map = filled_map(station, size)?;
+    let std_map: HashMap<u64, u64> = (0..size).map(|index| (key(index), index)).collect();
+    let random_key = |number: u64| key(SplitMix64::new(number).next_below(size));
+    let rounds = measure_reads(
         plan,
         station,
-        |tx, number| Ok(*map.get(tx, wanted(number))?.expect("it was inserted")),
-        |number| model[&wanted(number)],
+        |tx, number| Ok(*map.get(tx, random_key(number))?.expect("it was inserted")),
+        |number| std_map[&random_key(number)],
     )?;
     let name = format!("map-get-{}k", size / 1000);
-    let what =
-        format!("HeapMap::get of {size} cached entries of two words, {READS} in a transaction");
+    let description = format!(
+        "HeapMap::get of {size} cached entries of two words, {READS_PER_TX} in a transaction"
+    );
     Ok(
-        Figure::against(name, what, "ns", "HashMap::get of as many", &rounds)
+        Measurement::with_baseline(name, description, "ns", "HashMap::get of as many", &rounds)
             .target(Target::RatioAtMost(5.0)),
     )
 }
 
-fn inserts_by_rings(plan: &Plan) -> Result<Figure> {
+fn inserts_over_shm(plan: &Plan) -> Result<Measurement> {
     let directory = tempfile::tempdir()?;
-    let server = Server::start(directory.path(), ServerKind::default())?;
-    let mut station = Station::join(&server.address, Transport::Shared.options())?;
-    let place = "page server of its own process";
-    inserts(plan, &mut station, "map-insert", place)
+    let server = Server::start(directory.path(), ServerConfig::default())?;
+    let mut station = Station::join(&server.address, Transport::Shared.station_options())?;
+    let setup = "page server of its own process";
+    inserts(plan, &mut station, "map-insert", setup)
 }
 
-fn inserts_in_process(plan: &Plan) -> Result<Figure> {
+fn inserts_in_process(plan: &Plan) -> Result<Measurement> {
     let mut cluster = Cluster::local(1)?;
     let station = &mut cluster.stations()[0];
     inserts(plan, station, "map-insert-local", "local cluster")
 }
 
 /// Fills one map, round by round.
-fn inserts(plan: &Plan, station: &mut Station, name: &str, place: &str) -> Result<Figure> {
+fn inserts(plan: &Plan, station: &mut Station, name: &str, setup: &str) -> Result<Measurement> {
     let map = station.transaction(Map::create)?;
-    let mut model = HashMap::new();
-    let rounds = writes(
+    let mut std_map = HashMap::new();
+    let rounds = measure_writes(
         plan,
         station,
         |tx, step| map.insert(tx, key(step), step).map(drop),
-        |step| model.extend([(key(step), step)]),
+        |step| std_map.extend([(key(step), step)]),
     )?;
-    let what =
-        format!("HeapMap::insert of new keys, {WRITES} in a transaction, one station, {place}");
+    let description = format!(
+        "HeapMap::insert of new keys, {WRITES_PER_TX} in a transaction, one station, {setup}"
+    );
     Ok(
-        Figure::against(name, what, "1000/s", "HashMap::insert", &rounds)
+        Measurement::with_baseline(name, description, "1000/s", "HashMap::insert", &rounds)
             .target(Target::ValueAtLeast(300.0)),
     )
 }
 
 /// Commits and restarts of stations that worked at once, and how long it took, in seconds.
-struct Work {
+struct RunStats {
     commits: u64,
     restarts: u64,
     seconds: f64,
 }
 
-/// Lets each station run `each` transactions at the same time.
-fn together(
+/// Lets each station run `transactions_per_station` transactions at the same time.
+fn run_concurrently(
     stations: &mut [Station],
-    each: u64,
+    transactions_per_station: u64,
     work: impl Fn(&mut Station, u64, u64) -> plurix::Result<()> + Sync,
-) -> Result<Work> {
+) -> Result<RunStats> {
     let count = |stations: &[Station]| {
         let all = stations.iter().map(Station::statistics);
-        all.fold((0, 0), |(commits, restarts), found| {
-            (commits + found.commits, restarts + found.restarts)
+        all.fold((0, 0), |(commits, restarts), stats| {
+            (commits + stats.commits, restarts + stats.restarts)
         })
     };
     let before = count(stations);
-    let begun = Instant::now();
+    let started = Instant::now();
     std::thread::scope(|scope| {
         let work = &work;
         let threads = stations.iter_mut().zip(0..).map(|(station, number)| {
-            scope.spawn(move || (0..each).try_for_each(|step| work(station, number, step)))
+            scope.spawn(move || {
+                (0..transactions_per_station).try_for_each(|step| work(station, number, step))
+            })
         });
         let threads: Vec<_> = threads.collect();
-        let mut ended = threads.into_iter().map(|thread| thread.join());
-        ended.try_for_each(|ended| ended.expect("a station's thread does not panic"))
+        let mut results = threads.into_iter().map(|thread| thread.join());
+        results.try_for_each(|results| results.expect("a station's thread does not panic"))
     })?;
     let after = count(stations);
-    Ok(Work {
+    Ok(RunStats {
         commits: after.0 - before.0,
         restarts: after.1 - before.1,
-        seconds: begun.elapsed().as_secs_f64(),
+        seconds: started.elapsed().as_secs_f64(),
     })
 }
 
-fn adds(plan: &Plan) -> Result<Figure> {
+fn counter_adds(plan: &Plan) -> Result<Measurement> {
     let mut cluster = Cluster::local(2)?;
     let stations = cluster.stations();
     let counter = stations[0].transaction(|tx| tx.named::<Counter>("counter"))?;
@@ -146,49 +154,52 @@ fn adds(plan: &Plan) -> Result<Figure> {
     }
     let (mut rates, mut restarts) = (Vec::new(), 0);
     for _ in 0..plan.rounds {
-        let work = together(stations, plan.round_trips as u64, |station, _, _| {
+        let work = run_concurrently(stations, plan.round_trips as u64, |station, _, _| {
             station.transaction(|tx| counter.add(tx, 1))
         })?;
         rates.push(work.commits as f64 / work.seconds);
         restarts += work.restarts;
     }
-    let what = "Counter::add, one in a transaction, 2 stations of a local cluster";
-    let figure = Figure::new("counter-add", what, "commits/s", rates);
-    Ok(figure.note(format!("{restarts} restarts")))
+    let description = "Counter::add, one in a transaction, 2 stations of a local cluster";
+    let measurement = Measurement::new("counter-add", description, "commits/s", rates);
+    Ok(measurement.note(format!("{restarts} restarts")))
 }
 
 /// Stations insert and update keys of one map, each its own.
-fn conflicts(plan: &Plan, count: u64, size: u64) -> Result<Figure> {
-    const EACH: u64 = 5;
+fn conflicts(plan: &Plan, count: u64, size: u64) -> Result<Measurement> {
+    const KEYS_PER_TX: u64 = 5;
     let mut cluster = Cluster::local(count as usize)?;
     let stations = cluster.stations();
-    let map = filled(&mut stations[0], size)?;
+    let map = filled_map(&mut stations[0], size)?;
     for station in &mut *stations {
         station.latest()?;
         station.transaction(|tx| tx.alloc([0u64; 56]))?;
     }
     let transactions = plan.round_trips as u64 / 4;
-    let (mut shares, mut rates) = (Vec::new(), Vec::new());
+    let (mut restart_rates, mut rates) = (Vec::new(), Vec::new());
     for round in 0..plan.rounds.min(7) as u64 {
-        let work = together(stations, transactions, |station, number, step| {
-            let first = ((round * transactions + step) * count + number) * EACH;
+        let work = run_concurrently(stations, transactions, |station, number, step| {
+            let first = ((round * transactions + step) * count + number) * KEYS_PER_TX;
             station.transaction(|tx| {
-                for index in first..first + EACH {
+                for index in first..first + KEYS_PER_TX {
                     map.insert(tx, key(size + index), index)?;
                     map.update(tx, key(index % size), |value| *value += 1)?;
                 }
                 Ok(())
             })
         })?;
-        shares.push(100.0 * work.restarts as f64 / work.commits as f64);
+        restart_rates.push(100.0 * work.restarts as f64 / work.commits as f64);
         rates.push(work.commits as f64 / work.seconds);
     }
-    let what = format!(
-        "restarts in 100 commits: {EACH} inserts and {EACH} updates each, of different keys of {size}, {count} stations"
+    let description = format!(
+        "restarts in 100 commits: {KEYS_PER_TX} inserts and {KEYS_PER_TX} updates each, of different keys of {size}, {count} stations"
     );
-    Ok(
-        Figure::new(format!("map-conflicts-{count}"), what, "%", shares)
-            .target(Target::ValueAtMost(2.0))
-            .note(format!("{} commits/s", median(rates))),
+    Ok(Measurement::new(
+        format!("map-conflicts-{count}"),
+        description,
+        "%",
+        restart_rates,
     )
+    .target(Target::ValueAtMost(2.0))
+    .note(format!("{} commits/s", format_median(rates))))
 }

@@ -5,97 +5,109 @@ use anyhow::Result;
 use plurix::Station;
 use plurix_apps::bank::SplitMix64;
 
-use super::cells::{cell, page_of};
-use crate::echo::Floor;
-use crate::figure::{Figure, Target, median};
-use crate::frames::{self, Sizes};
-use crate::machine::Pinned;
-use crate::process::{Place, Server, ServerKind, Transport, Waiting};
-use crate::rounds::Plan;
+use super::heap_layout::{page_of, word_at};
+use crate::echo::EchoBaseline;
+use crate::machine::PinGuard;
+use crate::measurement::{Measurement, Target, format_median};
+use crate::message_sizes::{self, MessageSizes};
+use crate::process::{Affinity, Server, ServerConfig, Transport, WaitMode};
+use crate::timing::Plan;
 
 /// Pages that the transactions read and write.
 const PAGES: u64 = 64;
 /// A line in the middle of its page: line numbers are sent as a mask, and take more bytes the
 /// higher they are.
-const LINE: u64 = 32;
+const CACHE_LINE: u64 = 32;
 
-pub(crate) fn run(plan: &Plan) -> Result<Vec<Figure>> {
-    let mut figures = Vec::new();
-    for waiting in Waiting::ALL {
+pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    let mut measurements = Vec::new();
+    for wait_mode in WaitMode::ALL {
         for transport in Transport::ALL {
-            figures.push(measure(plan, transport, waiting, Place::On(1))?);
+            measurements.push(measure(plan, transport, wait_mode, Affinity::Cpu(1))?);
         }
     }
     for transport in [Transport::Shared, Transport::Unix] {
-        figures.push(measure(plan, transport, Waiting::Blocking, Place::On(0))?);
+        measurements.push(measure(
+            plan,
+            transport,
+            WaitMode::Blocking,
+            Affinity::Cpu(0),
+        )?);
     }
-    Ok(figures)
+    Ok(measurements)
 }
 
 /// Bytes of such a commit and of its answer.
-pub(super) fn sizes() -> Result<Sizes> {
-    frames::commit(
-        (page_of(cell(0, 0)), LINE as u32),
-        (page_of(cell(PAGES, 0)), LINE as u32),
+pub(super) fn message_sizes() -> Result<MessageSizes> {
+    message_sizes::commit(
+        (page_of(word_at(0, 0)), CACHE_LINE as u32),
+        (page_of(word_at(PAGES, 0)), CACHE_LINE as u32),
     )
 }
 
-fn measure(plan: &Plan, transport: Transport, waiting: Waiting, place: Place) -> Result<Figure> {
-    let _pinned = Pinned::to(0)?;
+fn measure(
+    plan: &Plan,
+    transport: Transport,
+    wait_mode: WaitMode,
+    affinity: Affinity,
+) -> Result<Measurement> {
+    let _pinned = PinGuard::new(0)?;
     let directory = tempfile::tempdir()?;
-    let kind = ServerKind {
+    let config = ServerConfig {
         transport,
-        spin: Some(waiting.spin()),
-        place,
-        ..ServerKind::default()
+        spin: Some(wait_mode.spin_duration()),
+        affinity,
+        ..ServerConfig::default()
     };
-    let sizes = sizes()?;
-    let server = Server::start(directory.path(), kind)?;
-    let mut floor = Floor::start(directory.path(), transport, waiting, sizes, place)?;
-    floor.process.pause()?;
-    let mut options = transport.options();
-    options.spin = waiting.spin();
+    let sizes = message_sizes()?;
+    let server = Server::start(directory.path(), config)?;
+    let mut baseline =
+        EchoBaseline::start(directory.path(), transport, wait_mode, sizes, affinity)?;
+    baseline.process.pause()?;
+    let mut options = transport.station_options();
+    options.spin = wait_mode.spin_duration();
     let mut station = Station::join(&server.address, options)?;
     let mut random = SplitMix64::new(1);
-    let (mut rounds, mut worst) = (Vec::new(), Vec::new());
+    let (mut rounds, mut p99s) = (Vec::new(), Vec::new());
     for _ in 0..plan.rounds {
         let operation = || update(&mut station, &mut random);
-        let (ours, raw) = floor.round(&server.process, plan, operation)?;
-        rounds.push((ours.p50(), raw.p50()));
-        worst.push((ours.p99(), raw.p99()));
+        let (measured, raw) = baseline.measure_round(&server.process, plan, operation)?;
+        rounds.push((measured.p50(), raw.p50()));
+        p99s.push((measured.p99(), raw.p99()));
     }
-    let same = place == Place::On(0);
-    let target = transport.target(match waiting {
-        _ if same => Target::None,
-        Waiting::Spinning => Target::RatioAtMost(1.5),
-        Waiting::Blocking => Target::RatioAtMost(1.15),
+    let same_cpu = affinity == Affinity::Cpu(0);
+    let target = transport.filter_target(match wait_mode {
+        _ if same_cpu => Target::None,
+        WaitMode::Spinning => Target::RatioAtMost(1.5),
+        WaitMode::Blocking => Target::RatioAtMost(1.15),
     });
-    let (suffix, beside) = if same {
+    let (suffix, cpu_note) = if same_cpu {
         ("-same", ", one processor")
     } else {
         ("", "")
     };
-    let name = format!("commit-{}-{}{suffix}", transport.name(), waiting.name());
-    let (on, waits) = (transport.what(), waiting.name());
-    let what = format!("1 read + 1 write, {on}, both {waits}{beside}, p50");
-    let (worst, raw_worst): (Vec<_>, Vec<_>) = worst.into_iter().unzip();
+    let name = format!("commit-{}-{}{suffix}", transport.name(), wait_mode.name());
+    let (transport_name, wait_name) = (transport.description(), wait_mode.name());
+    let description =
+        format!("1 read + 1 write, {transport_name}, both {wait_name}{cpu_note}, p50");
+    let (p99s, raw_p99s): (Vec<_>, Vec<_>) = p99s.into_iter().unzip();
     let note = format!(
         "p99 {} µs, of the raw round trip {} µs",
-        median(worst),
-        median(raw_worst)
+        format_median(p99s),
+        format_median(raw_p99s)
     );
-    let floor = transport.round_trip(sizes);
-    let figure = Figure::against(name, what, "µs", floor, &rounds);
-    Ok(figure.target(target).note(note))
+    let baseline = transport.describe_round_trip(sizes);
+    let measurement = Measurement::with_baseline(name, description, "µs", baseline, &rounds);
+    Ok(measurement.target(target).note(note))
 }
 
 fn update(station: &mut Station, random: &mut SplitMix64) -> plurix::Result<()> {
-    let (read, written) = (random.below(PAGES), PAGES + random.below(PAGES));
+    let (read, written) = (random.next_below(PAGES), PAGES + random.next_below(PAGES));
     // All eight bytes change.
-    let value = random.draw();
+    let value = random.next_u64();
     station.transaction(|tx| {
-        let seen = *tx.get(cell(read, LINE))?;
-        *tx.get_mut(cell(written, LINE))? = value ^ (seen & 1);
+        let seen = *tx.get(word_at(read, CACHE_LINE))?;
+        *tx.get_mut(word_at(written, CACHE_LINE))? = value ^ (seen & 1);
         Ok(())
     })
 }

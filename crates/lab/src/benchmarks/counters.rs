@@ -4,95 +4,109 @@
 
 use anyhow::Result;
 
-use crate::figure::{Figure, Target, number};
-use crate::process::{Place, Process, Server, Transport};
+use crate::measurement::{Measurement, Target, format_number};
+use crate::process::{Affinity, Process, Server, Transport};
 use crate::redis;
-use crate::roles::{Counting, Role};
-use crate::rounds::Plan;
+use crate::roles::{CounterClient, Role};
+use crate::timing::Plan;
 
 const COUNTERS: u64 = 10_000;
 const CLIENTS: usize = 2;
-const WHAT: &str = "increments of 10 000 random counters, 2 station processes";
+const DESCRIPTION: &str = "increments of 10 000 random counters, 2 station processes";
 /// How stations are connected, whether they have many transactions in flight, and what they are to reach.
-const OURS: [(Transport, bool, f64); 4] = [
+const VARIANTS: [(Transport, bool, f64); 4] = [
     (Transport::Shared, false, 3.0),
     (Transport::Unix, false, 3.0),
     (Transport::Shared, true, 20.0),
     (Transport::Unix, true, 10.0),
 ];
 
-pub(crate) fn run(plan: &Plan) -> Result<Vec<Figure>> {
+pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let directory = tempfile::tempdir()?;
     let (mut servers, mut groups) = (Vec::new(), Vec::new());
-    for (transport, submit, _) in OURS {
+    for (transport, submit, _) in VARIANTS {
         // A page server of their own: stations that hold the same pages are told each increment.
-        let place = directory.path().join(groups.len().to_string());
-        std::fs::create_dir(&place)?;
-        let server = Server::start(&place, transport)?;
-        let counting = Counting {
+        let server_dir = directory.path().join(groups.len().to_string());
+        std::fs::create_dir(&server_dir)?;
+        let server = Server::start(&server_dir, transport)?;
+        let client_config = CounterClient {
             join: server.address.to_string(),
-            socket_alone: transport == Transport::Unix,
+            socket_only: transport == Transport::Unix,
             submit,
-            ..Counting::default()
+            ..CounterClient::default()
         };
-        groups.push(clients(Role::Increments, &counting)?);
+        groups.push(spawn_clients(Role::CounterStation, &client_config)?);
         servers.push(server);
     }
     let redis = redis::Server::start(directory.path())?;
     if let Some(redis) = &redis {
         for pipelined in [false, true] {
-            let counting = Counting {
+            let client_config = CounterClient {
                 join: format!("unix:{}", redis.socket.display()),
                 pipelined,
-                ..Counting::default()
+                ..CounterClient::default()
             };
-            groups.push(clients(Role::RedisIncrements, &counting)?);
+            groups.push(spawn_clients(Role::RedisClient, &client_config)?);
         }
     }
-    let rates = rates(&mut groups, plan)?;
-    let (ours, theirs) = rates.split_at(OURS.len());
-    Ok(figures(ours, theirs))
+    let rates = measure_groups(&mut groups, plan)?;
+    let (plurix_rates, redis_rates) = rates.split_at(VARIANTS.len());
+    Ok(measurements(plurix_rates, redis_rates))
 }
 
-/// `theirs` are the rates of Redis with three round trips an increment, and with two; none without Redis.
-fn figures(ours: &[Vec<f64>], theirs: &[Vec<f64>]) -> Vec<Figure> {
-    let against = |name, what, ours: &[f64], theirs: &[f64], floor: &str| {
-        let rounds: Vec<_> = ours.iter().copied().zip(theirs.iter().copied()).collect();
-        let figure = Figure::against(name, what, "commits/s", floor, &rounds);
-        let each = CLIENTS as f64 * 1e6 / figure.value.median;
-        figure.note(format!("{} µs an increment and station", number(each)))
+/// `redis_rates` are the rates of Redis with three round trips an increment, and with two; none without Redis.
+fn measurements(plurix_rates: &[Vec<f64>], redis_rates: &[Vec<f64>]) -> Vec<Measurement> {
+    let compare = |name, description, plurix_rates: &[f64], redis_rates: &[f64], baseline: &str| {
+        let rounds: Vec<_> = plurix_rates
+            .iter()
+            .copied()
+            .zip(redis_rates.iter().copied())
+            .collect();
+        let measurement =
+            Measurement::with_baseline(name, description, "commits/s", baseline, &rounds);
+        let latency_us = CLIENTS as f64 * 1e6 / measurement.value.median;
+        measurement.note(format!(
+            "{} µs an increment and station",
+            format_number(latency_us)
+        ))
     };
-    let mut figures = Vec::new();
-    for ((transport, submit, least), ours) in OURS.into_iter().zip(ours) {
-        let (submitted, how) = match submit {
+    let mut measurements = Vec::new();
+    for ((transport, submit, min_ratio), plurix_rates) in VARIANTS.into_iter().zip(plurix_rates) {
+        let (suffix, workload) = match submit {
             true => ("-submitted", "the same, submitted without waiting"),
-            false => ("", WHAT),
+            false => ("", DESCRIPTION),
         };
-        let name = format!("counters{submitted}-{}", transport.name());
-        let what = format!("{how}, {}", transport.what());
-        let floor = "Redis: WATCH, GET, then MULTI+SET+EXEC, 2 processes";
-        let figure = match theirs.first() {
-            Some(theirs) => against(name, what, ours, theirs, floor),
-            None => Figure::new(name, what, "commits/s", ours.clone())
+        let name = format!("counters{suffix}-{}", transport.name());
+        let description = format!("{workload}, {}", transport.description());
+        let baseline = "Redis: WATCH, GET, then MULTI+SET+EXEC, 2 processes";
+        let measurement = match redis_rates.first() {
+            Some(redis_rates) => compare(name, description, plurix_rates, redis_rates, baseline),
+            None => Measurement::new(name, description, "commits/s", plurix_rates.clone())
                 .note("redis-server is not installed: nothing to compare with"),
         };
-        figures.push(figure.target(Target::RatioAtLeast(least)));
+        measurements.push(measurement.target(Target::RatioAtLeast(min_ratio)));
     }
-    if let Some(theirs) = theirs.get(1) {
+    if let Some(redis_rates) = redis_rates.get(1) {
         let name = "counters-pipelined".to_owned();
-        let what = format!("{WHAT}, {}", Transport::Shared.what());
-        let floor = "Redis: WATCH+GET, then MULTI+SET+EXEC, 2 processes";
-        figures.push(against(name, what, &ours[0], theirs, floor));
+        let description = format!("{DESCRIPTION}, {}", Transport::Shared.description());
+        let baseline = "Redis: WATCH+GET, then MULTI+SET+EXEC, 2 processes";
+        measurements.push(compare(
+            name,
+            description,
+            &plurix_rates[0],
+            redis_rates,
+            baseline,
+        ));
     }
-    figures
+    measurements
 }
 
 /// Increments a second of each group of clients, round by round; the first round warms up.
-fn rates(groups: &mut [Vec<Process>], plan: &Plan) -> Result<Vec<Vec<f64>>> {
+fn measure_groups(groups: &mut [Vec<Process>], plan: &Plan) -> Result<Vec<Vec<f64>>> {
     let mut rates = vec![Vec::new(); groups.len()];
     for round in 0..=plan.throughput_rounds {
         for (rates, group) in rates.iter_mut().zip(&mut *groups) {
-            let rate = rate(group, plan)?;
+            let rate = measure_rate(group, plan)?;
             if round > 0 {
                 rates.push(rate);
             }
@@ -101,30 +115,33 @@ fn rates(groups: &mut [Vec<Process>], plan: &Plan) -> Result<Vec<Vec<f64>>> {
     Ok(rates)
 }
 
-fn clients(role: fn(Counting) -> Role, counting: &Counting) -> Result<Vec<Process>> {
+fn spawn_clients(
+    role: fn(CounterClient) -> Role,
+    client_config: &CounterClient,
+) -> Result<Vec<Process>> {
     (1..=CLIENTS as u64)
         .map(|seed| {
-            let counting = Counting {
+            let client_config = CounterClient {
                 seed,
                 counters: COUNTERS,
-                ..counting.clone()
+                ..client_config.clone()
             };
-            let mut process = Process::role(&role(counting), Place::Anywhere)?;
-            process.line()?;
+            let mut process = Process::spawn_role(&role(client_config), Affinity::Any)?;
+            process.read_line()?;
             Ok(process)
         })
         .collect()
 }
 
 /// Lets all clients work at once; returns increments a second of all together.
-pub(super) fn rate(clients: &mut [Process], plan: &Plan) -> Result<f64> {
+pub(super) fn measure_rate(clients: &mut [Process], plan: &Plan) -> Result<f64> {
     let round = plan.throughput_round;
     for client in &mut *clients {
-        client.tell(&round.as_millis().to_string())?;
+        client.send_line(&round.as_millis().to_string())?;
     }
     let mut done = 0;
     for client in clients {
-        done += client.line()?.parse::<u64>()?;
+        done += client.read_line()?.parse::<u64>()?;
     }
     Ok(done as f64 / round.as_secs_f64())
 }

@@ -16,109 +16,114 @@ use plurix::{Options, Station};
 use plurix_apps::bank::SplitMix64;
 
 use super::postgres::Postgres;
-use super::{cells, commit};
-use crate::echo::Floor;
-use crate::figure::{Figure, Target, median};
-use crate::machine::Pinned;
-use crate::process::{Place, Server, ServerKind, Transport, Waiting};
-use crate::rounds::{Latencies, Plan};
+use super::{commit, heap_layout};
+use crate::echo::EchoBaseline;
+use crate::machine::PinGuard;
+use crate::measurement::{Measurement, Target, format_median};
+use crate::process::{Affinity, Server, ServerConfig, Transport, WaitMode};
+use crate::timing::{Latencies, Plan};
 
 const STATIONS: u64 = 16;
 const COUNTERS: u64 = 10_000;
 
-pub(crate) fn run(plan: &Plan) -> Result<Vec<Figure>> {
-    Ok(vec![one(plan)?, sixteen(plan)?])
+pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    Ok(vec![
+        single_station_latency(plan)?,
+        concurrent_throughput(plan)?,
+    ])
 }
 
 /// Commits of one station.
-fn one(plan: &Plan) -> Result<Figure> {
-    let _pinned = Pinned::to(0)?;
+fn single_station_latency(plan: &Plan) -> Result<Measurement> {
+    let _pinned = PinGuard::new(0)?;
     let directory = tempfile::tempdir()?;
-    let (transport, place) = (Transport::Shared, Place::On(1));
-    let kind = ServerKind {
+    let (transport, affinity) = (Transport::Shared, Affinity::Cpu(1));
+    let config = ServerConfig {
         durable: true,
-        place,
-        ..ServerKind::default()
+        affinity,
+        ..ServerConfig::default()
     };
-    let server = Server::start(directory.path(), kind)?;
-    let sizes = commit::sizes()?;
-    let waiting = Waiting::Spinning;
-    let mut echo = Floor::start(directory.path(), transport, waiting, sizes, place)?;
+    let server = Server::start(directory.path(), config)?;
+    let sizes = commit::message_sizes()?;
+    let wait_mode = WaitMode::Spinning;
+    let mut echo = EchoBaseline::start(directory.path(), transport, wait_mode, sizes, affinity)?;
     echo.process.pause()?;
     let mut station = Station::join(&server.address, Options::default())?;
-    cells::read_all(&mut station, 0, COUNTERS)?;
+    heap_layout::read_all(&mut station, 0, COUNTERS)?;
     let mut random = SplitMix64::new(1);
-    let (mut rounds, mut parts) = (Vec::new(), (Vec::new(), Vec::new()));
+    let (mut rounds, mut breakdown) = (Vec::new(), (Vec::new(), Vec::new()));
     for _ in 0..plan.rounds {
         let operation = || increment(&mut station, &mut random);
-        let (ours, round_trip) = echo.round(&server.process, plan, operation)?;
-        let (sync, round_trip) = (sync(directory.path(), plan)?, round_trip.p50());
-        rounds.push((ours.p50(), sync + round_trip));
-        parts.0.push(sync);
-        parts.1.push(round_trip);
+        let (measured, round_trip) = echo.measure_round(&server.process, plan, operation)?;
+        let (sync_us, round_trip) = (raw_sync_us(directory.path(), plan)?, round_trip.p50());
+        rounds.push((measured.p50(), sync_us + round_trip));
+        breakdown.0.push(sync_us);
+        breakdown.1.push(round_trip);
     }
-    let what = "a durable commit of one station, shared memory, p50";
-    let floor = "one 4 KiB overwrite + fdatasync, and a raw round trip, Unix socket, both spinning";
+    let description = "a durable commit of one station, shared memory, p50";
+    let baseline =
+        "one 4 KiB overwrite + fdatasync, and a raw round trip, Unix socket, both spinning";
     let note = format!(
         "of the floor, the disk {} µs, the round trip {} µs",
-        median(parts.0),
-        median(parts.1),
+        format_median(breakdown.0),
+        format_median(breakdown.1),
     );
-    let figure = Figure::against("durable-one", what, "µs", floor, &rounds);
-    Ok(figure.target(Target::RatioAtMost(1.2)).note(note))
+    let measurement =
+        Measurement::with_baseline("durable-one", description, "µs", baseline, &rounds);
+    Ok(measurement.target(Target::RatioAtMost(1.2)).note(note))
 }
 
 /// Commits of sixteen stations.
-fn sixteen(plan: &Plan) -> Result<Figure> {
+fn concurrent_throughput(plan: &Plan) -> Result<Measurement> {
     let directory = tempfile::tempdir()?;
-    let kind = ServerKind {
+    let config = ServerConfig {
         durable: true,
-        ..ServerKind::default()
+        ..ServerConfig::default()
     };
-    let server = Server::start(directory.path(), kind)?;
+    let server = Server::start(directory.path(), config)?;
     let mut stations = Vec::new();
     for _ in 0..STATIONS {
         let mut station = Station::join(&server.address, Options::default())?;
-        cells::read_all(&mut station, 0, COUNTERS)?;
+        heap_layout::read_all(&mut station, 0, COUNTERS)?;
         stations.push(station);
     }
     let postgres = Postgres::start(COUNTERS, STATIONS)?;
-    rate(&mut stations, plan.throughput_round)?;
-    let (mut ours, mut theirs, mut syncs) = (Vec::new(), Vec::new(), Vec::new());
+    measure_rate(&mut stations, plan.throughput_round)?;
+    let (mut measured, mut baseline_rates, mut syncs) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..plan.throughput_rounds {
-        ours.push(rate(&mut stations, plan.throughput_round)?);
+        measured.push(measure_rate(&mut stations, plan.throughput_round)?);
         if let Some(postgres) = &postgres {
-            theirs.push(postgres.rate(plan.throughput_round)?);
+            baseline_rates.push(postgres.measure_rate(plan.throughput_round)?);
         }
-        syncs.push(sync(directory.path(), plan)?);
+        syncs.push(raw_sync_us(directory.path(), plan)?);
     }
     let name = "durable";
-    let what = "durable commits of 16 stations, in threads of one process, shared memory";
+    let description = "durable commits of 16 stations, in threads of one process, shared memory";
     let disk = format!(
         "one raw 4 KiB overwrite + fdatasync of this disk takes {} µs p50",
-        median(syncs)
+        format_median(syncs)
     );
-    let figure = if postgres.is_none() {
-        Figure::new(name, what, "commits/s", ours)
+    let measurement = if postgres.is_none() {
+        Measurement::new(name, description, "commits/s", measured)
             .note("PostgreSQL is not installed: nothing to compare with")
     } else {
-        let rounds: Vec<(f64, f64)> = ours.into_iter().zip(theirs).collect();
-        let floor = "PostgreSQL, serializable, synchronous_commit, pgbench prepared, 16 clients";
-        Figure::against(name, what, "commits/s", floor, &rounds)
+        let rounds: Vec<(f64, f64)> = measured.into_iter().zip(baseline_rates).collect();
+        let baseline = "PostgreSQL, serializable, synchronous_commit, pgbench prepared, 16 clients";
+        Measurement::with_baseline(name, description, "commits/s", baseline, &rounds)
     };
-    Ok(figure.target(Target::RatioAtLeast(5.0)).note(disk))
+    Ok(measurement.target(Target::RatioAtLeast(5.0)).note(disk))
 }
 
 /// Commits a second of all stations together.
-fn rate(stations: &mut [Station], round: Duration) -> Result<f64> {
+fn measure_rate(stations: &mut [Station], round: Duration) -> Result<f64> {
     let stop = AtomicBool::new(false);
-    let begun = Instant::now();
+    let started = Instant::now();
     let counted: Vec<Result<u64>> = thread::scope(|scope| {
         let workers: Vec<_> = (0..)
             .zip(stations)
             .map(|(seed, station)| {
                 let stop = &stop;
-                scope.spawn(move || increments(station, SplitMix64::new(seed), stop))
+                scope.spawn(move || increment_until_stopped(station, SplitMix64::new(seed), stop))
             })
             .collect();
         thread::sleep(round);
@@ -132,15 +137,19 @@ fn rate(stations: &mut [Station], round: Duration) -> Result<f64> {
             })
             .collect()
     });
-    let took = begun.elapsed();
+    let elapsed = started.elapsed();
     let mut commits = 0;
     for count in counted {
         commits += count?;
     }
-    Ok(commits as f64 / took.as_secs_f64())
+    Ok(commits as f64 / elapsed.as_secs_f64())
 }
 
-fn increments(station: &mut Station, mut random: SplitMix64, stop: &AtomicBool) -> Result<u64> {
+fn increment_until_stopped(
+    station: &mut Station,
+    mut random: SplitMix64,
+    stop: &AtomicBool,
+) -> Result<u64> {
     let mut done = 0;
     while !stop.load(Ordering::Relaxed) {
         increment(station, &mut random)?;
@@ -150,7 +159,7 @@ fn increments(station: &mut Station, mut random: SplitMix64, stop: &AtomicBool) 
 }
 
 fn increment(station: &mut Station, random: &mut SplitMix64) -> plurix::Result<()> {
-    let counter = cells::dense(random.below(COUNTERS));
+    let counter = heap_layout::dense_word(random.next_below(COUNTERS));
     station.transaction(|tx| {
         *tx.get_mut(counter)? += 1;
         Ok(())
@@ -158,7 +167,7 @@ fn increment(station: &mut Station, random: &mut SplitMix64) -> plurix::Result<(
 }
 
 /// What this disk takes for one write that is alone, in microseconds.
-pub(super) fn sync(directory: &Path, plan: &Plan) -> Result<f64> {
+pub(super) fn raw_sync_us(directory: &Path, plan: &Plan) -> Result<f64> {
     let path = directory.join("raw");
     let file = OpenOptions::new()
         .create(true)
@@ -167,7 +176,7 @@ pub(super) fn sync(directory: &Path, plan: &Plan) -> Result<f64> {
         .open(path)?;
     file.write_all_at(&vec![1; 1 << 20], 0)?;
     file.sync_all()?;
-    let latencies = Latencies::take(plan.warm_up() / 4, plan.round_trips / 8, || {
+    let latencies = Latencies::measure(plan.warm_up() / 4, plan.round_trips / 8, || {
         file.write_all_at(&[2; 4096], 8192)?;
         file.sync_data()
     })?;

@@ -6,71 +6,79 @@ use anyhow::Result;
 use plurix::{Options, Station};
 use plurix_apps::bank::SplitMix64;
 
-use super::cells::{cell, fill, page_of};
-use crate::echo::Floor;
-use crate::figure::{Figure, Target, median};
-use crate::frames::{self, Sizes};
-use crate::machine::Pinned;
-use crate::process::{Place, Server, ServerKind, Transport, Waiting};
-use crate::rounds::Plan;
+use super::heap_layout::{fill, page_of, word_at};
+use crate::echo::EchoBaseline;
+use crate::machine::PinGuard;
+use crate::measurement::{Measurement, Target, format_median};
+use crate::message_sizes::{self, MessageSizes};
+use crate::process::{Affinity, Server, ServerConfig, Transport, WaitMode};
+use crate::timing::Plan;
 
-pub(crate) fn run(plan: &Plan) -> Result<Vec<Figure>> {
-    let mut figures = Vec::new();
-    for waiting in Waiting::ALL {
+pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    let mut measurements = Vec::new();
+    for wait_mode in WaitMode::ALL {
         for transport in Transport::ALL {
-            figures.push(measure(plan, transport, waiting)?);
+            measurements.push(measure(plan, transport, wait_mode)?);
         }
     }
-    Ok(figures)
+    Ok(measurements)
 }
 
 /// Bytes of the request for a page and of its answer.
-pub(super) fn sizes() -> Result<Sizes> {
-    frames::miss(page_of(cell(0, 0)))
+pub(super) fn message_sizes() -> Result<MessageSizes> {
+    message_sizes::miss(page_of(word_at(0, 0)))
 }
 
-fn measure(plan: &Plan, transport: Transport, waiting: Waiting) -> Result<Figure> {
-    let _pinned = Pinned::to(0)?;
+fn measure(plan: &Plan, transport: Transport, wait_mode: WaitMode) -> Result<Measurement> {
+    let _pinned = PinGuard::new(0)?;
     let directory = tempfile::tempdir()?;
-    let place = Place::On(1);
-    let kind = ServerKind {
+    let affinity = Affinity::Cpu(1);
+    let config = ServerConfig {
         transport,
-        spin: Some(waiting.spin()),
-        place,
-        ..ServerKind::default()
+        spin: Some(wait_mode.spin_duration()),
+        affinity,
+        ..ServerConfig::default()
     };
-    let sizes = sizes()?;
-    let server = Server::start(directory.path(), kind)?;
-    let mut floor = Floor::start(directory.path(), transport, waiting, sizes, place)?;
-    floor.process.pause()?;
-    let of_one_round = (plan.warm_up() + plan.round_trips) as u64;
+    let sizes = message_sizes()?;
+    let server = Server::start(directory.path(), config)?;
+    let mut baseline =
+        EchoBaseline::start(directory.path(), transport, wait_mode, sizes, affinity)?;
+    baseline.process.pause()?;
+    let pages_per_round = (plan.warm_up() + plan.round_trips) as u64;
     let mut writer = Station::join(&server.address, Options::default())?;
     let mut random = SplitMix64::new(7);
-    let pages = plan.rounds as u64 * of_one_round;
-    fill(&mut writer, pages, || random.draw())?;
+    let pages = plan.rounds as u64 * pages_per_round;
+    fill(&mut writer, pages, || random.next_u64())?;
     drop(writer);
 
-    let mut options = transport.options();
-    options.spin = waiting.spin();
+    let mut options = transport.station_options();
+    options.spin = wait_mode.spin_duration();
     options.read_ahead = 1;
     let mut station = Station::join(&server.address, options)?;
-    let (mut rounds, mut worst) = (Vec::new(), Vec::new());
+    let (mut rounds, mut p99s) = (Vec::new(), Vec::new());
     let mut page = 0;
     for _ in 0..plan.rounds {
-        let (ours, raw) = floor.round(&server.process, plan, || {
+        let (measured, raw) = baseline.measure_round(&server.process, plan, || {
             page += 1;
-            black_box(station.transaction(|tx| Ok(*tx.get(cell(page - 1, 0))?))?);
+            black_box(station.transaction(|tx| Ok(*tx.get(word_at(page - 1, 0))?))?);
             Ok::<_, plurix::Error>(())
         })?;
-        rounds.push((ours.p50(), raw.p50()));
-        worst.push(ours.p99());
+        rounds.push((measured.p50(), raw.p50()));
+        p99s.push(measured.p99());
     }
     let misses = station.statistics().misses;
     anyhow::ensure!(misses >= page, "{misses} misses in {page} transactions");
-    let name = format!("miss-{}-{}", transport.name(), waiting.name());
-    let (on, waits) = (transport.what(), waiting.name());
-    let what = format!("a transaction that misses one page, {on}, both {waits}, p50");
-    let figure = Figure::against(name, what, "µs", transport.round_trip(sizes), &rounds);
-    let figure = figure.target(transport.target(Target::RatioAtMost(1.3)));
-    Ok(figure.note(format!("p99 {} µs", median(worst))))
+    let name = format!("miss-{}-{}", transport.name(), wait_mode.name());
+    let (transport_name, wait_name) = (transport.description(), wait_mode.name());
+    let description =
+        format!("a transaction that misses one page, {transport_name}, both {wait_name}, p50");
+    let measurement = Measurement::with_baseline(
+        name,
+        description,
+        "µs",
+        transport.describe_round_trip(sizes),
+        &rounds,
+    );
+    let measurement = measurement.target(transport.filter_target(Target::RatioAtMost(1.3)));
+    Ok(measurement.note(format!("p99 {} µs", format_median(p99s))))
 }

@@ -5,32 +5,33 @@ use std::path::Path;
 
 use anyhow::Result;
 
-use crate::figure::{Figure, Target};
-use crate::program;
-use crate::rounds::Plan;
+use crate::measurement::{Measurement, Target};
+use crate::plurix_cli;
+use crate::timing::Plan;
 
 /// Rounds are long, so a few will do.
-const ROUNDS_MAX: usize = 5;
+const MAX_ROUNDS: usize = 5;
 
-pub(crate) fn run(plan: &Plan) -> Result<Vec<Figure>> {
-    let Some(program) = program::find("raytrace")? else {
+pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    let Some(program) = plurix_cli::find_executable("raytrace")? else {
         return Ok(Vec::new());
     };
     let directory = tempfile::tempdir()?;
     let mut rounds = Vec::new();
-    for _ in 0..plan.rounds.min(ROUNDS_MAX) {
-        let one = rendering(&program, directory.path(), 1)?;
-        let two = rendering(&program, directory.path(), 2)?;
+    for _ in 0..plan.rounds.min(MAX_ROUNDS) {
+        let one = render_seconds(&program, directory.path(), 1)?;
+        let two = render_seconds(&program, directory.path(), 2)?;
         // As rates, so that the ratio is the speed-up.
         rounds.push((1.0 / two, 1.0 / one));
     }
-    let (what, floor) = ("the balls scene, 2 stations", "the same with 1 station");
-    let figure = Figure::against("raytrace", what, "pictures/s", floor, &rounds);
-    Ok(vec![figure.target(Target::RatioAtLeast(1.85))])
+    let (description, baseline) = ("the balls scene, 2 stations", "the same with 1 station");
+    let measurement =
+        Measurement::with_baseline("raytrace", description, "pictures/s", baseline, &rounds);
+    Ok(vec![measurement.target(Target::RatioAtLeast(1.85))])
 }
 
 /// Seconds that rendering takes.
-fn rendering(program: &Path, directory: &Path, stations: u32) -> Result<f64> {
+fn render_seconds(program: &Path, directory: &Path, stations: u32) -> Result<f64> {
     let picture = format!("--out={}", directory.join("balls.png").display());
-    program::run(program, &["raytrace".to_owned(), picture], stations)
+    plurix_cli::run(program, &["raytrace".to_owned(), picture], stations)
 }

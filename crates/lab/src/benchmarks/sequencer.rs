@@ -9,59 +9,70 @@ use plurix_apps::bank::SplitMix64;
 use plurix_protocol::leader::{Command, Event, Leader, Settings};
 use plurix_protocol::{ConnectionId, Time};
 use plurix_wire::message::{
-    Commit, Item, Join, Life, PageLines, PageRun, Request, ToLeader, ToStation, Welcome,
+    Commit, IncarnationTag, Join, PageCacheLines, PageRange, Request, StreamItem, ToLeader,
+    ToStation, Welcome,
 };
 use plurix_wire::{
-    CommitSequence, Durability, LineMask, LineNumber, PageNumber, Term, WriteSet, WriteSetBuilder,
+    CacheLineMask, CacheLineNumber, CommitSequence, Durability, PageNumber, Term, WriteSet,
+    WriteSetBuilder,
 };
 
-use crate::figure::{Figure, Target};
-use crate::machine::Pinned;
-use crate::rounds::{Computing, Plan};
+use crate::machine::PinGuard;
+use crate::measurement::{Measurement, Target};
+use crate::timing::{CpuTimer, Plan};
 
 const STATIONS: u64 = 16;
 /// Pages that belong to each station.
-const OWN_PAGES: u64 = 16;
-const LINES: u64 = 64;
+const PAGES_PER_STATION: u64 = 16;
+const CACHE_LINES: u64 = 64;
 /// Turns whose messages are made at a time, so that they are still in the cache when they are
 /// handled, as those that a server has just decoded.
-const TURNS: u64 = 32;
+const COMMITS_PER_CHUNK: u64 = 32;
 /// Commits handled in each round are a share of [`Plan::operations`].
-const SHARE: u64 = 4;
+const OPERATIONS_PER_COMMIT: u64 = 4;
 /// Commits before the first that counts: enough to fill the leader's history of 64 MiB, whose
 /// growth would cost a page fault every few commits.
-const WARM_UP: u64 = 400_000;
+const WARM_UP_COMMITS: u64 = 400_000;
 
-pub(crate) fn run(plan: &Plan) -> Result<Vec<Figure>> {
-    let _pinned = Pinned::to(0)?;
-    let alone = measure(plan, 1, "sequencer", "each page held by its writer")?;
-    let held = "each page held by its writer and one other station";
+pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    let _pinned = PinGuard::new(0)?;
+    let unshared = measure(plan, 1, "sequencer", "each page held by its writer")?;
+    let sharing = "each page held by its writer and one other station";
     Ok(vec![
-        alone.target(Target::ValueAtLeast(1e6)),
-        measure(plan, 2, "sequencer-shared", held)?,
+        unshared.target(Target::ValueAtLeast(1e6)),
+        measure(plan, 2, "sequencer-shared", sharing)?,
     ])
 }
 
-fn measure(plan: &Plan, holders: u64, name: &str, held: &str) -> Result<Figure> {
+fn measure(plan: &Plan, holders: u64, name: &str, sharing: &str) -> Result<Measurement> {
     let mut cluster = Sequencer::new(holders)?;
-    let mut floor = Floor::new();
-    for _ in 0..WARM_UP / (STATIONS * TURNS) {
-        cluster.run()?;
+    let mut baseline = MinimalSequencer::new();
+    for _ in 0..WARM_UP_COMMITS / (STATIONS * COMMITS_PER_CHUNK) {
+        cluster.run_chunk()?;
     }
-    let chunks = (plan.operations / SHARE / (STATIONS * TURNS)).max(1);
+    let chunks = (plan.operations / OPERATIONS_PER_COMMIT / (STATIONS * COMMITS_PER_CHUNK)).max(1);
     let mut rounds = Vec::new();
     for _ in 0..plan.rounds {
-        let (mut ours, mut least) = (Duration::ZERO, Duration::ZERO);
+        let (mut measured, mut baseline_time) = (Duration::ZERO, Duration::ZERO);
         for _ in 0..chunks {
-            ours += cluster.run()?;
-            least += floor.run(STATIONS * TURNS);
+            measured += cluster.run_chunk()?;
+            baseline_time += baseline.run(STATIONS * COMMITS_PER_CHUNK);
         }
-        let commits = (chunks * STATIONS * TURNS) as f64;
-        rounds.push((commits / ours.as_secs_f64(), commits / least.as_secs_f64()));
+        let commits = (chunks * STATIONS * COMMITS_PER_CHUNK) as f64;
+        rounds.push((
+            commits / measured.as_secs_f64(),
+            commits / baseline_time.as_secs_f64(),
+        ));
     }
-    let what = format!("2 lines read + 2 opened in 4 pages, {held}, {STATIONS} stations");
-    let floor = "to compare 4 numbers, copy the bytes and store 2 numbers";
-    Ok(Figure::against(name, what, "commits/s", floor, &rounds))
+    let description = format!("2 lines read + 2 opened in 4 pages, {sharing}, {STATIONS} stations");
+    let baseline = "to compare 4 numbers, copy the bytes and store 2 numbers";
+    Ok(Measurement::with_baseline(
+        name,
+        description,
+        "commits/s",
+        baseline,
+        &rounds,
+    ))
 }
 
 /// A leader and what its stations know.
@@ -78,7 +89,7 @@ impl Sequencer {
     fn new(holders: u64) -> Result<Self> {
         let mut leader = Leader::new(Settings::new(1 << 30, Durability::Memory));
         leader.start(Time(0), Term(1), None);
-        leader.handle(Time(0), Event::Room(u64::MAX));
+        leader.handle(Time(0), Event::LogSpace(u64::MAX));
         let mut sequencer = Self {
             leader,
             members: Vec::new(),
@@ -92,18 +103,18 @@ impl Sequencer {
         }
         for station in 0..STATIONS {
             for other in 0..holders {
-                let first = (station + other) % STATIONS * OWN_PAGES;
-                let run = PageRun {
+                let first = (station + other) % STATIONS * PAGES_PER_STATION;
+                let range = PageRange {
                     first: PageNumber(first as u32),
-                    count: OWN_PAGES as u32,
+                    count: PAGES_PER_STATION as u32,
                 };
-                let snapshot = sequencer.leader.number();
-                sequencer.say(
+                let snapshot = sequencer.leader.last_commit();
+                sequencer.send_request(
                     station,
                     Request::Fetch {
-                        run,
+                        range,
                         snapshot,
-                        may_be_elsewhere: false,
+                        allow_follower_read: false,
                     },
                 );
             }
@@ -127,14 +138,17 @@ impl Sequencer {
         Ok(())
     }
 
-    fn say(&mut self, station: u64, request: Request) {
+    fn send_request(&mut self, station: u64, request: Request) {
         let message = self.message(station, request);
         self.handle(ConnectionId(station), message);
     }
 
     fn message(&self, station: u64, request: Request) -> ToLeader {
         let member = &self.members[station as usize];
-        ToLeader::Request(Life::new(member.incarnation, member.generation), request)
+        ToLeader::Request(
+            IncarnationTag::new(member.incarnation, member.generation),
+            request,
+        )
     }
 
     fn handle(&mut self, connection: ConnectionId, message: ToLeader) {
@@ -143,33 +157,35 @@ impl Sequencer {
     }
 
     /// Handles some turns; returns how long that took, without making the messages.
-    fn run(&mut self) -> Result<Duration> {
-        let mut turns: Vec<Vec<ToLeader>> = (0..TURNS).map(|turn| self.turn(turn)).collect();
-        let before = self.leader.number().0;
+    fn run_chunk(&mut self) -> Result<Duration> {
+        let mut batches: Vec<Vec<ToLeader>> = (0..COMMITS_PER_CHUNK)
+            .map(|index| self.build_commits(index))
+            .collect();
+        let before = self.leader.last_commit().0;
         let appended = self.appended;
-        let begun = Computing::begin();
-        for turn in turns.drain(..) {
-            for (station, message) in (0..).zip(turn) {
+        let started = CpuTimer::start();
+        for batch in batches.drain(..) {
+            for (station, message) in (0..).zip(batch) {
                 self.handle(ConnectionId(station), message);
                 self.drain();
             }
             self.take_batches();
         }
-        let took = begun.elapsed();
-        self.now = Time(self.now.0 + took.as_nanos() as u64);
-        let commits = self.leader.number().0 - before;
+        let elapsed = started.elapsed();
+        self.now = Time(self.now.0 + elapsed.as_nanos() as u64);
+        let commits = self.leader.last_commit().0 - before;
         ensure!(
-            commits == STATIONS * TURNS && self.appended - appended == commits,
+            commits == STATIONS * COMMITS_PER_CHUNK && self.appended - appended == commits,
             "the leader ordered {commits} of {} commits",
-            STATIONS * TURNS
+            STATIONS * COMMITS_PER_CHUNK
         );
-        Ok(took)
+        Ok(elapsed)
     }
 
     /// One commit of each station, at the snapshot that it will have by then.
-    fn turn(&mut self, turn: u64) -> Vec<ToLeader> {
-        let mut snapshot = self.leader.number();
-        snapshot.0 += turn * STATIONS;
+    fn build_commits(&mut self, index: u64) -> Vec<ToLeader> {
+        let mut snapshot = self.leader.last_commit();
+        snapshot.0 += index * STATIONS;
         self.sequence = self.sequence.next();
         (0..STATIONS)
             .map(|station| {
@@ -179,7 +195,7 @@ impl Sequencer {
                     acknowledged: CommitSequence(self.sequence.0 - 1),
                     snapshot,
                     follows: None,
-                    kept: Vec::new(),
+                    dirty: Vec::new(),
                     reads,
                     writes,
                 };
@@ -195,7 +211,7 @@ impl Sequencer {
                 black_box(record);
             }
         }
-        self.leader.handle(self.now, Event::Room(u64::MAX));
+        self.leader.handle(self.now, Event::LogSpace(u64::MAX));
     }
 
     fn take_batches(&mut self) {
@@ -208,7 +224,7 @@ impl Sequencer {
                 batch
                     .items
                     .iter()
-                    .all(|item| !matches!(item, Item::Refused { .. }))
+                    .all(|item| !matches!(item, StreamItem::Rejected { .. }))
             );
             black_box(batch);
         }
@@ -216,19 +232,21 @@ impl Sequencer {
 }
 
 /// Lines of four different pages of a station: two that it reads, two of which it changes a word.
-fn transaction(random: &mut SplitMix64, station: u64) -> (Vec<PageLines>, WriteSet) {
-    let first = random.below(OWN_PAGES / 4);
+fn transaction(random: &mut SplitMix64, station: u64) -> (Vec<PageCacheLines>, WriteSet) {
+    let first = random.next_below(PAGES_PER_STATION / 4);
     let mut builder = WriteSetBuilder::new();
     let reads = (0..4)
         .map(|index| {
-            let page = PageNumber((station * OWN_PAGES + first + index * OWN_PAGES / 4) as u32);
-            let line = random.below(LINES);
+            let page = PageNumber(
+                (station * PAGES_PER_STATION + first + index * PAGES_PER_STATION / 4) as u32,
+            );
+            let line = random.next_below(CACHE_LINES);
             if index % 2 == 1 {
-                builder.push(page, line as usize * 64, &random.draw().to_le_bytes());
+                builder.push(page, line as usize * 64, &random.next_u64().to_le_bytes());
             }
-            PageLines {
+            PageCacheLines {
                 page,
-                lines: LineMask(1 << line),
+                cache_lines: CacheLineMask(1 << line),
             }
         })
         .collect();
@@ -237,7 +255,7 @@ fn transaction(random: &mut SplitMix64, station: u64) -> (Vec<PageLines>, WriteS
 
 /// What ordering takes at least: the newest writer of each line is compared and replaced, and the
 /// bytes are copied to the page, to the undo and to the log.
-struct Floor {
+struct MinimalSequencer {
     writers: Vec<u64>,
     pages: Vec<u64>,
     log: Vec<u64>,
@@ -246,9 +264,9 @@ struct Floor {
     random: SplitMix64,
 }
 
-impl Floor {
+impl MinimalSequencer {
     fn new() -> Self {
-        let lines = (STATIONS * OWN_PAGES * LINES) as usize;
+        let lines = (STATIONS * PAGES_PER_STATION * CACHE_LINES) as usize;
         Self {
             writers: vec![0; lines],
             pages: vec![0; lines * 8],
@@ -261,10 +279,10 @@ impl Floor {
 
     fn run(&mut self, commits: u64) -> Duration {
         let lines = self.writers.len() as u64;
-        let chosen: Vec<[LineNumber; 4]> = (0..commits)
-            .map(|_| std::array::from_fn(|_| LineNumber(self.random.below(lines))))
+        let chosen: Vec<[CacheLineNumber; 4]> = (0..commits)
+            .map(|_| std::array::from_fn(|_| CacheLineNumber(self.random.next_below(lines))))
             .collect();
-        let begun = Computing::begin();
+        let started = CpuTimer::start();
         for lines in &chosen {
             self.number += 1;
             let newest = lines.iter().map(|line| self.writers[line.0 as usize]).max();
@@ -277,10 +295,10 @@ impl Floor {
                 self.log.extend_from_slice(&[line.0, self.number, 0, 0]);
             }
         }
-        let took = begun.elapsed();
+        let elapsed = started.elapsed();
         black_box((&self.log, &self.undo));
         self.log.clear();
         self.undo.clear();
-        took
+        elapsed
     }
 }

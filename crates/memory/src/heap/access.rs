@@ -8,11 +8,13 @@
 use std::ops::Range;
 use std::slice;
 
-use plurix_wire::{LINE_BYTES, LINES_PER_PAGE, LineMask, LineNumber, PAGE_BYTES};
+use plurix_wire::{
+    CACHE_LINE_BYTES, CACHE_LINES_PER_PAGE, CacheLineMask, CacheLineNumber, PAGE_BYTES,
+};
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::HeapMemory;
-use super::outcome::runs_of_ones;
+use super::write_set::set_bit_ranges;
 use crate::AccessError;
 
 impl HeapMemory {
@@ -27,8 +29,8 @@ impl HeapMemory {
     /// ```
     #[inline]
     pub fn read<T: FromBytes + Immutable>(&self, offset: u64) -> Result<&T, AccessError> {
-        let at = self.locate::<T>(offset, size_of::<T>())?;
-        self.note_read(at, size_of::<T>())?;
+        let at = self.check_access::<T>(offset, size_of::<T>())?;
+        self.record_read(at, size_of::<T>())?;
         // SAFETY: `T` lies inside the heap, aligned, in present pages; any bytes are a valid `T`;
         // nothing writes to present pages while `self` is borrowed.
         Ok(unsafe { &*self.memory.pointer(at).cast::<T>() })
@@ -41,11 +43,11 @@ impl HeapMemory {
         offset: u64,
         count: usize,
     ) -> Result<&[T], AccessError> {
-        let (at, length) = self.locate_slice::<T>(offset, count)?;
+        let (at, length) = self.check_slice_access::<T>(offset, count)?;
         if count == 0 {
             return Ok(&[]);
         }
-        self.note_read(at, length)?;
+        self.record_read(at, length)?;
         // SAFETY: as in `read`, for each element.
         Ok(unsafe { slice::from_raw_parts(self.memory.pointer(at).cast::<T>(), count) })
     }
@@ -56,8 +58,8 @@ impl HeapMemory {
         &mut self,
         offset: u64,
     ) -> Result<&mut T, AccessError> {
-        let at = self.locate::<T>(offset, size_of::<T>())?;
-        self.note_open(at, size_of::<T>())?;
+        let at = self.check_access::<T>(offset, size_of::<T>())?;
+        self.record_open(at, size_of::<T>())?;
         // SAFETY: `T` lies inside the heap, aligned, in present pages; any bytes are a valid `T`,
         // and any `T` is initialised bytes; `self` is borrowed exclusively.
         Ok(unsafe { &mut *self.memory.pointer(at).cast::<T>() })
@@ -71,11 +73,11 @@ impl HeapMemory {
         offset: u64,
         count: usize,
     ) -> Result<&mut [T], AccessError> {
-        let (at, length) = self.locate_slice::<T>(offset, count)?;
+        let (at, length) = self.check_slice_access::<T>(offset, count)?;
         if count == 0 {
             return Ok(&mut []);
         }
-        self.note_open(at, length)?;
+        self.record_open(at, length)?;
         // SAFETY: as in `open`, for each element.
         Ok(unsafe { slice::from_raw_parts_mut(self.memory.pointer(at).cast::<T>(), count) })
     }
@@ -94,8 +96,8 @@ impl HeapMemory {
             }
         }
         for &offset in &offsets {
-            let at = self.locate::<T>(offset, size_of::<T>())?;
-            self.note_open(at, size_of::<T>())?;
+            let at = self.check_access::<T>(offset, size_of::<T>())?;
+            self.record_open(at, size_of::<T>())?;
         }
         // SAFETY: as in `open`, for each of them; no two share a byte.
         Ok(offsets.map(|at| unsafe { &mut *self.memory.pointer(at as usize).cast::<T>() }))
@@ -105,44 +107,44 @@ impl HeapMemory {
     /// and exactly these bytes belong to the write set, even if they were the same before.
     #[inline]
     pub fn overwrite(&mut self, offset: u64, bytes: &[u8]) -> Result<(), AccessError> {
-        let at = self.locate::<u8>(offset, bytes.len())?;
+        let at = self.check_access::<u8>(offset, bytes.len())?;
         if bytes.is_empty() {
             return Ok(());
         }
         if !all_marked(at, bytes.len(), |page| self.table.saved(page)) {
-            self.first_save(at, bytes.len())?;
+            self.save_undo_slow(at, bytes.len())?;
         }
-        self.blind.add(offset..offset + bytes.len() as u64);
+        self.blind_writes.add(offset..offset + bytes.len() as u64);
         // SAFETY: `&mut self` excludes every reference into the heap, `bytes` among them.
         unsafe { self.memory.store(at, bytes) };
         Ok(())
     }
 
     #[inline]
-    fn note_read(&self, at: usize, length: usize) -> Result<(), AccessError> {
+    fn record_read(&self, at: usize, length: usize) -> Result<(), AccessError> {
         if all_marked(at, length, |page| self.table.read(page)) {
             Ok(())
         } else {
-            self.first_read(at, length)
+            self.record_read_slow(at, length)
         }
     }
 
     #[inline]
-    fn note_open(&mut self, at: usize, length: usize) -> Result<(), AccessError> {
+    fn record_open(&mut self, at: usize, length: usize) -> Result<(), AccessError> {
         if all_marked(at, length, |page| {
             self.table.read(page) & self.table.saved(page)
         }) {
             Ok(())
         } else {
-            self.first_open(at, length)
+            self.record_open_slow(at, length)
         }
     }
 
     #[cold]
     #[inline(never)]
-    fn first_read(&self, at: usize, length: usize) -> Result<(), AccessError> {
-        pages(at, length).try_for_each(|(page, _)| self.table.require(page))?;
-        for (page, lines) in pages(at, length) {
+    fn record_read_slow(&self, at: usize, length: usize) -> Result<(), AccessError> {
+        split_by_page(at, length).try_for_each(|(page, _)| self.table.require_present(page))?;
+        for (page, lines) in split_by_page(at, length) {
             let entry = self.table.touch(page);
             entry.read.set(entry.read.get() | lines.0);
         }
@@ -151,21 +153,21 @@ impl HeapMemory {
 
     #[cold]
     #[inline(never)]
-    fn first_open(&mut self, at: usize, length: usize) -> Result<(), AccessError> {
-        self.first_save(at, length)?;
-        self.first_read(at, length)
+    fn record_open_slow(&mut self, at: usize, length: usize) -> Result<(), AccessError> {
+        self.save_undo_slow(at, length)?;
+        self.record_read_slow(at, length)
     }
 
     #[cold]
     #[inline(never)]
-    fn first_save(&mut self, at: usize, length: usize) -> Result<(), AccessError> {
-        pages(at, length).try_for_each(|(page, _)| self.table.require(page))?;
+    fn save_undo_slow(&mut self, at: usize, length: usize) -> Result<(), AccessError> {
+        split_by_page(at, length).try_for_each(|(page, _)| self.table.require_present(page))?;
         let mut unsaved = 0..0;
-        for (page, lines) in pages(at, length) {
+        for (page, lines) in split_by_page(at, length) {
             let saved = self.table.saved(page);
-            for run in runs_of_ones(lines.0 & !saved) {
-                let first = page * LINES_PER_PAGE;
-                let next = first + run.start..first + run.end;
+            for ones in set_bit_ranges(lines.0 & !saved) {
+                let first = page * CACHE_LINES_PER_PAGE;
+                let next = first + ones.start..first + ones.end;
                 if unsaved.end == next.start {
                     unsaved.end = next.end;
                 } else {
@@ -183,15 +185,15 @@ impl HeapMemory {
         if lines.is_empty() {
             return;
         }
-        let first = self.memory.pointer(lines.start * LINE_BYTES);
+        let first = self.memory.pointer(lines.start * CACHE_LINE_BYTES);
         // SAFETY: the lines lie in the heap; `&mut self` excludes writers, for as long as the copy takes.
         let bytes = unsafe { slice::from_raw_parts(first.cast(), lines.len()) };
-        self.undo.save(LineNumber(lines.start as u64), bytes);
+        self.undo.save(CacheLineNumber(lines.start as u64), bytes);
     }
 
     /// Checks that `length` bytes at `offset` lie in the heap and that `T` may lie there.
     #[inline]
-    fn locate<T>(&self, offset: u64, length: usize) -> Result<usize, AccessError> {
+    fn check_access<T>(&self, offset: u64, length: usize) -> Result<usize, AccessError> {
         const { assert!(size_of::<T>() > 0, "a value in the heap has bytes") };
         const {
             assert!(
@@ -217,34 +219,38 @@ impl HeapMemory {
     }
 
     #[inline]
-    fn locate_slice<T>(&self, offset: u64, count: usize) -> Result<(usize, usize), AccessError> {
+    fn check_slice_access<T>(
+        &self,
+        offset: u64,
+        count: usize,
+    ) -> Result<(usize, usize), AccessError> {
         let length = count.saturating_mul(size_of::<T>());
-        Ok((self.locate::<T>(offset, length)?, length))
+        Ok((self.check_access::<T>(offset, length)?, length))
     }
 }
 
-/// Whether `marks` has all lines of the access set; false if it spans pages, which the cold path
+/// Whether `mask_of` has all lines of the access set; false if it spans pages, which the cold path
 /// sorts out.
 #[inline]
-fn all_marked(at: usize, length: usize, marks: impl FnOnce(usize) -> u64) -> bool {
+fn all_marked(at: usize, length: usize, mask_of: impl FnOnce(usize) -> u64) -> bool {
     let in_page = at % PAGE_BYTES;
     if length > PAGE_BYTES - in_page {
         return false;
     }
-    let lines = LineMask::covering(in_page, length).0;
-    marks(at / PAGE_BYTES) & lines == lines
+    let lines = CacheLineMask::covering(in_page, length).0;
+    mask_of(at / PAGE_BYTES) & lines == lines
 }
 
 /// The pages that `length` bytes at `at` span, with the lines touched in each.
-fn pages(mut at: usize, mut length: usize) -> impl Iterator<Item = (usize, LineMask)> {
+fn split_by_page(mut at: usize, mut length: usize) -> impl Iterator<Item = (usize, CacheLineMask)> {
     std::iter::from_fn(move || {
         if length == 0 {
             return None;
         }
         let (page, in_page) = (at / PAGE_BYTES, at % PAGE_BYTES);
-        let here = length.min(PAGE_BYTES - in_page);
-        at += here;
-        length -= here;
-        Some((page, LineMask::covering(in_page, here)))
+        let chunk_length = length.min(PAGE_BYTES - in_page);
+        at += chunk_length;
+        length -= chunk_length;
+        Some((page, CacheLineMask::covering(in_page, chunk_length)))
     })
 }

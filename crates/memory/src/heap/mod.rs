@@ -1,5 +1,5 @@
 //! The heap of one station: which pages are present, and how the protocol fills, changes and drops
-//! them. Transactions are in [`access`] (while they run) and [`outcome`] (how they end).
+//! them. Transactions are in [`access`] (while they run) and [`write_set`] (how they end).
 //!
 //! ```text
 //!            install, install_zero (also during a transaction)
@@ -14,30 +14,30 @@
 #![allow(unsafe_code)]
 
 mod access;
-mod blind;
-mod clock;
-mod lender;
-mod outcome;
+mod blind_writes;
+mod eviction;
+mod page_table;
 mod pending;
-mod table;
-mod undo;
+mod slices;
+mod undo_log;
+mod write_set;
 
 use std::fmt;
 use std::io;
 
-use plurix_wire::message::PageRun;
+use plurix_wire::message::PageRange;
 use plurix_wire::{
-    ByteRanges, HEAP_BYTES_MAX, LineMask, PAGE_BYTES, PageBytes, PageNumber, Section,
+    ByteRanges, CacheLineMask, HEAP_BYTES_MAX, PAGE_BYTES, PageBytes, PageNumber, Section,
     WriteSetBuilder,
 };
 
 use crate::Error;
-use crate::diff::Comparer;
+use crate::simd_compare::Comparer;
 use crate::sys::{self, Backend, Mapping};
-pub use lender::Lender;
-use pending::Pending;
-use table::PageTable;
-use undo::Undo;
+use page_table::PageTable;
+use pending::PendingWrites;
+pub use slices::HeapSlices;
+use undo_log::UndoLog;
 
 /// Below this a heap is not worth having, unless the caller asked for less.
 const RESERVE_BYTES_MIN: u64 = 64 << 20;
@@ -54,9 +54,9 @@ const RESERVE_BYTES_MIN: u64 = 64 << 20;
 pub struct HeapMemory {
     memory: Mapping,
     table: PageTable,
-    undo: Undo,
-    blind: ByteRanges,
-    pending: Pending,
+    undo: UndoLog,
+    blind_writes: ByteRanges,
+    pending: PendingWrites,
     comparer: Comparer,
     builder: WriteSetBuilder,
 }
@@ -69,27 +69,27 @@ impl HeapMemory {
     /// # Errors
     /// [`Error::Reserve`] if not even 64 MiB, or what was asked if that is less, can be had.
     pub fn reserve(bytes: u64) -> Result<Self, Error> {
-        let asked = whole_pages(bytes);
-        let least = asked.min(RESERVE_BYTES_MIN);
-        let most = sys::heap_bytes_max(Backend::Native) / PAGE_BYTES as u64 * PAGE_BYTES as u64;
-        let mut size = asked.min(most);
-        if size < least {
+        let requested = round_to_pages(bytes);
+        let min_size = requested.min(RESERVE_BYTES_MIN);
+        let max_size = sys::heap_bytes_max(Backend::Native) / PAGE_BYTES as u64 * PAGE_BYTES as u64;
+        let mut size = requested.min(max_size);
+        if size < min_size {
             let source = io::ErrorKind::FileTooLarge.into();
             return Err(Error::Reserve {
-                bytes: least,
+                bytes: min_size,
                 source,
             });
         }
         loop {
             match Self::with_backend(Backend::Native, size) {
                 Ok(heap) => return Ok(heap),
-                Err(source) if size == least => {
+                Err(source) if size == min_size => {
                     return Err(Error::Reserve {
                         bytes: size,
                         source,
                     });
                 }
-                Err(_) => size = whole_pages(size / 2).max(least),
+                Err(_) => size = round_to_pages(size / 2).max(min_size),
             }
         }
     }
@@ -97,7 +97,7 @@ impl HeapMemory {
     /// A heap of `bytes`, rounded as in [`reserve`](Self::reserve), from the allocator: the same in
     /// all but speed, for simulation and Miri.
     pub fn emulated(bytes: u64) -> Result<Self, Error> {
-        let bytes = whole_pages(bytes);
+        let bytes = round_to_pages(bytes);
         Self::with_backend(Backend::Emulated, bytes)
             .map_err(|source| Error::Reserve { bytes, source })
     }
@@ -108,9 +108,9 @@ impl HeapMemory {
         Ok(Self {
             memory: Mapping::heap(backend, bytes)?,
             table: PageTable::new(backend, bytes / PAGE_BYTES)?,
-            undo: Undo::default(),
-            blind: ByteRanges::default(),
-            pending: Pending::default(),
+            undo: UndoLog::default(),
+            blind_writes: ByteRanges::default(),
+            pending: PendingWrites::default(),
             comparer: Comparer::detect(),
             builder: WriteSetBuilder::new(),
         })
@@ -148,7 +148,7 @@ impl HeapMemory {
         self.assert_absent(page);
         // SAFETY: the page is absent, and references are made to present pages only, so none leads
         // into it, and `bytes` is elsewhere.
-        unsafe { self.memory.store(start_of(page), bytes) };
+        unsafe { self.memory.store(page_offset(page), bytes) };
         self.table.set_present(page);
     }
 
@@ -157,16 +157,16 @@ impl HeapMemory {
     ///
     /// # Panics
     /// If the run leaves the heap.
-    pub fn prepare(&self, run: PageRun) {
-        let start = start_of(run.first);
-        let range = start..start + run.count as usize * PAGE_BYTES;
-        if run.count > 1 && self.memory.populate(range) {
+    pub fn prefault(&self, range: PageRange) {
+        let start = page_offset(range.first);
+        let bytes = start..start + range.count as usize * PAGE_BYTES;
+        if range.count > 1 && self.memory.populate(bytes) {
             return;
         }
-        for page in run.pages().filter(|page| !self.is_present(*page)) {
+        for page in range.pages().filter(|page| !self.is_present(*page)) {
             // SAFETY: the page is absent, and references are made to present pages only. Absent
             // pages are zero, and remain so.
-            unsafe { self.memory.store(start_of(page), &[0]) };
+            unsafe { self.memory.store(page_offset(page), &[0]) };
         }
     }
 
@@ -187,7 +187,7 @@ impl HeapMemory {
     pub fn evict(&mut self, page: PageNumber) {
         self.assert_idle();
         if self.is_present(page) {
-            self.evict_run(PageRun::new(page, 1));
+            self.evict_range(PageRange::new(page, 1));
         }
     }
 
@@ -195,19 +195,19 @@ impl HeapMemory {
     ///
     /// # Panics
     /// If a transaction is in progress, or the run leaves the heap.
-    pub fn evict_run(&mut self, run: PageRun) {
+    pub fn evict_range(&mut self, range: PageRange) {
         self.assert_idle();
-        let start = start_of(run.first);
-        let given_back = self
+        let start = page_offset(range.first);
+        let released = self
             .memory
-            .give_back(start..start + run.count as usize * PAGE_BYTES);
-        for page in run.pages().filter(|page| self.table.is_present(*page)) {
-            if !given_back {
+            .release(start..start + range.count as usize * PAGE_BYTES);
+        for page in range.pages().filter(|page| self.table.is_present(*page)) {
+            if !released {
                 // SAFETY: `&mut self` excludes every reference into the heap.
-                unsafe { self.memory.store(start_of(page), &[0; PAGE_BYTES]) };
+                unsafe { self.memory.store(page_offset(page), &[0; PAGE_BYTES]) };
             }
             self.table.set_absent(page);
-            self.pending.forget(page);
+            self.pending.remove_page(page);
         }
     }
 
@@ -219,8 +219,8 @@ impl HeapMemory {
         self.assert_idle();
         let present: Vec<_> = self.present_pages().collect();
         let whole = 0..self.memory.len();
-        let cleared = self.memory.give_back(whole);
-        self.pending.forget_all();
+        let cleared = self.memory.release(whole);
+        self.pending.clear();
         for page in present {
             if !cleared {
                 self.clear(page);
@@ -247,10 +247,10 @@ impl HeapMemory {
     pub fn apply(&mut self, section: &Section<'_>) {
         self.assert_idle();
         if !self.pending.is_empty() {
-            return self.apply_beneath(section);
+            return self.apply_to_base(section);
         }
-        for run in section.runs() {
-            self.write_present(section.page(), usize::from(run.offset), run.bytes);
+        for extent in section.extents() {
+            self.write_present(section.page(), usize::from(extent.offset), extent.bytes);
         }
     }
 
@@ -260,13 +260,13 @@ impl HeapMemory {
     pub fn page_bytes(&self, page: PageNumber) -> Option<&PageBytes> {
         // SAFETY: the page is present, so nothing writes to it through `&self`.
         self.is_present(page)
-            .then(|| unsafe { self.memory.array(start_of(page)) })
+            .then(|| unsafe { self.memory.array(page_offset(page)) })
     }
 
     /// The lines of `page` that the running transaction opened or overwrote.
     #[must_use]
-    pub fn saved_lines(&self, page: PageNumber) -> LineMask {
-        LineMask(if self.is_present(page) {
+    pub fn saved_lines(&self, page: PageNumber) -> CacheLineMask {
+        CacheLineMask(if self.is_present(page) {
             self.table.saved(page.0 as usize)
         } else {
             0
@@ -291,7 +291,7 @@ impl HeapMemory {
             bytes.len()
         );
         // SAFETY: `&mut self` excludes every reference into the heap, `bytes` among them.
-        unsafe { self.memory.store(start_of(page) + offset, bytes) };
+        unsafe { self.memory.store(page_offset(page) + offset, bytes) };
     }
 
     fn clear(&mut self, page: PageNumber) {
@@ -324,11 +324,11 @@ impl fmt::Debug for HeapMemory {
 }
 
 /// Position of the page's first byte in the mapping.
-fn start_of(page: PageNumber) -> usize {
+fn page_offset(page: PageNumber) -> usize {
     page.0 as usize * PAGE_BYTES
 }
 
-fn whole_pages(bytes: u64) -> u64 {
+fn round_to_pages(bytes: u64) -> u64 {
     bytes
         .clamp(1, HEAP_BYTES_MAX)
         .next_multiple_of(PAGE_BYTES as u64)

@@ -11,22 +11,23 @@
 
 use std::ops::Range;
 
-use plurix_wire::canary::{self, Canary};
+use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{
-    CommitSequence, LINE_BYTES, LineNumber, PAGE_BYTES, PageNumber, Run, Section, WriteSet,
+    CACHE_LINE_BYTES, CacheLineNumber, CommitSequence, Extent, PAGE_BYTES, PageNumber, Section,
+    WriteSet,
 };
 use rustc_hash::FxHashMap;
 
-use super::{HeapMemory, start_of};
-use crate::diff::Line;
+use super::{HeapMemory, page_offset};
+use crate::simd_compare::CacheLine;
 
 /// The lines that hold bytes of requests in flight.
 #[derive(Default)]
-pub(super) struct Pending(FxHashMap<LineNumber, Layered>);
+pub(super) struct PendingWrites(FxHashMap<CacheLineNumber, PendingLine>);
 
 /// A line with bytes of requests in flight.
-struct Layered {
-    base: Line,
+struct PendingLine {
+    base: CacheLine,
     /// The bytes of a run, bit `i` for byte `i`; ascending by request. Mostly there is one.
     first: Layer,
     more: Vec<Layer>,
@@ -34,7 +35,7 @@ struct Layered {
 
 type Layer = (CommitSequence, u64);
 
-impl Layered {
+impl PendingLine {
     fn push(&mut self, layer: Layer) {
         self.more.push(layer);
     }
@@ -46,7 +47,7 @@ impl Layered {
     }
 
     /// Whether the oldest layer is that of `sequence`: it has one unless the page had left memory.
-    fn has(&self, sequence: CommitSequence) -> bool {
+    fn oldest_is(&self, sequence: CommitSequence) -> bool {
         self.first.0 == sequence
     }
 
@@ -60,7 +61,7 @@ impl Layered {
     }
 
     /// What is seen: the base, where no layer is; else what is in memory.
-    fn seen(&self, in_memory: &Line) -> Line {
+    fn merged(&self, in_memory: &CacheLine) -> CacheLine {
         let covered = self.covered();
         std::array::from_fn(|byte| {
             let is_covered = covered >> byte & 1 != 0;
@@ -73,59 +74,59 @@ impl Layered {
     }
 }
 
-impl Pending {
+impl PendingWrites {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// The page leaves memory.
-    pub(super) fn forget(&mut self, page: PageNumber) {
+    pub(super) fn remove_page(&mut self, page: PageNumber) {
         if !self.0.is_empty() {
-            let lines = 0..(PAGE_BYTES / LINE_BYTES) as u32;
-            lines.for_each(|line| drop(self.0.remove(&LineNumber::new(page, line))));
+            let lines = 0..(PAGE_BYTES / CACHE_LINE_BYTES) as u32;
+            lines.for_each(|line| drop(self.0.remove(&CacheLineNumber::new(page, line))));
         }
     }
 
-    pub(super) fn forget_all(&mut self) {
+    pub(super) fn clear(&mut self) {
         self.0.clear();
     }
 }
 
 /// The part of a run that lies in one line.
-struct Piece<'a> {
-    line: LineNumber,
+struct Fragment<'a> {
+    line: CacheLineNumber,
     /// Where in the line.
     range: Range<usize>,
     bytes: &'a [u8],
 }
 
-impl Piece<'_> {
+impl Fragment<'_> {
     fn mask(&self) -> u64 {
-        u64::MAX >> (LINE_BYTES - self.range.len()) << self.range.start
+        u64::MAX >> (CACHE_LINE_BYTES - self.range.len()) << self.range.start
     }
 
     /// Where in the heap.
     fn start(&self) -> usize {
-        start_of_line(self.line) + self.range.start
+        line_offset(self.line) + self.range.start
     }
 }
 
-fn start_of_line(line: LineNumber) -> usize {
-    line.0 as usize * LINE_BYTES
+fn line_offset(line: CacheLineNumber) -> usize {
+    line.0 as usize * CACHE_LINE_BYTES
 }
 
 /// The run, line by line.
-fn pieces(page: PageNumber, run: Run<'_>) -> impl Iterator<Item = Piece<'_>> {
-    let (mut at, mut rest) = (usize::from(run.offset), run.bytes);
+fn fragments(page: PageNumber, extent: Extent<'_>) -> impl Iterator<Item = Fragment<'_>> {
+    let (mut at, mut rest) = (usize::from(extent.offset), extent.bytes);
     std::iter::from_fn(move || {
         if rest.is_empty() {
             return None;
         }
-        let first = at % LINE_BYTES;
-        let (bytes, behind) = rest.split_at(rest.len().min(LINE_BYTES - first));
-        let line = LineNumber::new(page, (at / LINE_BYTES) as u32);
-        (at, rest) = (at + bytes.len(), behind);
-        Some(Piece {
+        let first = at % CACHE_LINE_BYTES;
+        let (bytes, tail) = rest.split_at(rest.len().min(CACHE_LINE_BYTES - first));
+        let line = CacheLineNumber::new(page, (at / CACHE_LINE_BYTES) as u32);
+        (at, rest) = (at + bytes.len(), tail);
+        Some(Fragment {
             line,
             range: first..first + bytes.len(),
             bytes,
@@ -139,27 +140,30 @@ impl HeapMemory {
     ///
     /// # Panics
     /// If `writes` names a line that the transaction did not change.
-    pub fn pend(&mut self, sequence: CommitSequence, writes: &WriteSet) {
-        let mut saved = self.undo.sorted().flat_map(|run| run.each());
+    pub fn finish_pending(&mut self, sequence: CommitSequence, writes: &WriteSet) {
+        let mut saved = self.undo.sorted().flat_map(|extent| extent.iter_lines());
         let mut current = None;
         for section in writes.sections() {
-            for piece in section.runs().flat_map(|run| pieces(section.page(), run)) {
-                let layer = (sequence, piece.mask());
-                if let Some(layered) = self.pending.0.get_mut(&piece.line) {
-                    layered.push(layer);
+            for fragment in section
+                .extents()
+                .flat_map(|extent| fragments(section.page(), extent))
+            {
+                let layer = (sequence, fragment.mask());
+                if let Some(entry) = self.pending.0.get_mut(&fragment.line) {
+                    entry.push(layer);
                     continue;
                 }
                 let before = current
-                    .filter(|(line, _)| *line == piece.line)
-                    .or_else(|| saved.find(|(line, _)| *line == piece.line));
+                    .filter(|(line, _)| *line == fragment.line)
+                    .or_else(|| saved.find(|(line, _)| *line == fragment.line));
                 current = before;
                 let (_, bytes) = before.expect("a line that is written was saved");
-                let layered = Layered {
+                let entry = PendingLine {
                     base: *bytes,
                     first: layer,
                     more: Vec::new(),
                 };
-                self.pending.0.insert(piece.line, layered);
+                self.pending.0.insert(fragment.line, entry);
             }
         }
         drop(saved);
@@ -167,31 +171,34 @@ impl HeapMemory {
     }
 
     /// One section of request `sequence`, the oldest in flight, is settled: its bytes become part of
-    /// what lies beneath, or of nothing if they are not to be `put` there.
+    /// what lies beneath, or of nothing if they are not to be `apply_to_base` there.
     ///
     /// # Panics
     /// If a transaction is in progress.
-    pub fn keep(&mut self, sequence: CommitSequence, section: &Section<'_>, put: bool) {
+    pub fn settle(&mut self, sequence: CommitSequence, section: &Section<'_>, apply_to_base: bool) {
         self.assert_idle();
-        for piece in section.runs().flat_map(|run| pieces(section.page(), run)) {
-            let Some(layered) = self.pending.0.get_mut(&piece.line) else {
+        for fragment in section
+            .extents()
+            .flat_map(|extent| fragments(section.page(), extent))
+        {
+            let Some(entry) = self.pending.0.get_mut(&fragment.line) else {
                 // The page left memory, and has come back without them.
-                if put && self.is_present(section.page()) {
+                if apply_to_base && self.is_present(section.page()) {
                     // SAFETY: `&mut self` excludes every reference into the heap.
-                    unsafe { self.memory.store(piece.start(), piece.bytes) };
+                    unsafe { self.memory.store(fragment.start(), fragment.bytes) };
                 }
                 continue;
             };
-            if put {
-                layered.base[piece.range.clone()].copy_from_slice(piece.bytes);
+            if apply_to_base {
+                entry.base[fragment.range.clone()].copy_from_slice(fragment.bytes);
             }
-            let had = layered.has(sequence);
-            let is_last = had && layered.pop();
-            if !had || !put {
-                self.show(piece.line, is_last);
+            let had_layer = entry.oldest_is(sequence);
+            let is_last = had_layer && entry.pop();
+            if !had_layer || !apply_to_base {
+                self.refresh_line(fragment.line, is_last);
             }
             if is_last {
-                self.pending.0.remove(&piece.line);
+                self.pending.0.remove(&fragment.line);
             }
         }
     }
@@ -200,39 +207,42 @@ impl HeapMemory {
     ///
     /// # Panics
     /// If a transaction is in progress.
-    pub fn take_back(&mut self) {
+    pub fn rollback_pending(&mut self) {
         self.assert_idle();
-        for (line, layered) in self.pending.0.drain() {
+        for (line, entry) in self.pending.0.drain() {
             // SAFETY: `&mut self` excludes every reference into the heap.
-            unsafe { self.memory.store(start_of_line(line), &layered.base) };
+            unsafe { self.memory.store(line_offset(line), &entry.base) };
         }
     }
 
     /// Writes `section` beneath what is in flight.
-    pub(super) fn apply_beneath(&mut self, section: &Section<'_>) {
-        for piece in section.runs().flat_map(|run| pieces(section.page(), run)) {
-            if let Some(layered) = self.pending.0.get_mut(&piece.line) {
-                layered.base[piece.range.clone()].copy_from_slice(piece.bytes);
-                self.show(piece.line, canary::strikes(Canary::ApplyOver));
+    pub(super) fn apply_to_base(&mut self, section: &Section<'_>) {
+        for fragment in section
+            .extents()
+            .flat_map(|extent| fragments(section.page(), extent))
+        {
+            if let Some(entry) = self.pending.0.get_mut(&fragment.line) {
+                entry.base[fragment.range.clone()].copy_from_slice(fragment.bytes);
+                self.refresh_line(fragment.line, mutant::triggers(Mutant::OverwritePending));
             } else {
-                let start = start_of(section.page());
-                self.write_present(section.page(), piece.start() - start, piece.bytes);
+                let start = page_offset(section.page());
+                self.write_present(section.page(), fragment.start() - start, fragment.bytes);
             }
         }
     }
 
-    /// Makes a line with bytes in flight what is to be seen of it; all of its base if it is `bare`.
-    fn show(&mut self, line: LineNumber, bare: bool) {
-        let layered = &self.pending.0[&line];
-        let start = start_of_line(line);
+    /// Makes a line with bytes in flight what is to be seen of it; all of its base if it is `base_only`.
+    fn refresh_line(&mut self, line: CacheLineNumber, base_only: bool) {
+        let entry = &self.pending.0[&line];
+        let start = line_offset(line);
         // SAFETY: `&mut self` excludes writers; lines with bytes in flight are in present pages.
-        let in_memory = unsafe { self.memory.array::<LINE_BYTES>(start) };
-        let seen = if bare {
-            layered.base
+        let in_memory = unsafe { self.memory.array::<CACHE_LINE_BYTES>(start) };
+        let merged = if base_only {
+            entry.base
         } else {
-            layered.seen(in_memory)
+            entry.merged(in_memory)
         };
         // SAFETY: `&mut self` excludes every reference into the heap.
-        unsafe { self.memory.store(start, &seen) };
+        unsafe { self.memory.store(start, &merged) };
     }
 }

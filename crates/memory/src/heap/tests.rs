@@ -1,9 +1,9 @@
 //! Examples, one rule of the heap each; `tests/model.rs` compares whole histories with a model.
 
-use plurix_wire::message::PageLines;
+use plurix_wire::message::PageCacheLines;
 use plurix_wire::{PAGE_BYTES, WriteSet};
 
-use plurix_protocol::station::Install as _;
+use plurix_protocol::station::InstallPages as _;
 
 use super::*;
 use crate::AccessError;
@@ -17,49 +17,49 @@ fn heap() -> HeapMemory {
 }
 
 /// Page, offset and bytes of each run.
-fn runs_of(set: &WriteSet) -> Vec<(u32, u16, Vec<u8>)> {
-    let runs = set.sections().flat_map(|section| {
+fn extents_of(set: &WriteSet) -> Vec<(u32, u16, Vec<u8>)> {
+    let extents = set.sections().flat_map(|section| {
         let page = section.page().0;
         section
-            .runs()
-            .map(move |run| (page, run.offset, run.bytes.to_vec()))
+            .extents()
+            .map(move |extent| (page, extent.offset, extent.bytes.to_vec()))
     });
-    runs.collect()
+    extents.collect()
 }
 
 #[test]
-fn a_heap_is_send() {
+fn heap_is_send() {
     fn send<T: Send>() {}
     send::<HeapMemory>();
     send::<crate::MappedFile>();
 }
 
 #[test]
-fn a_size_is_rounded_to_whole_pages() {
-    for (asked, granted) in [(0, 4096), (1, 4096), (4096, 4096), (4097, 8192)] {
-        assert_eq!(HeapMemory::emulated(asked).unwrap().len(), granted);
-        assert_eq!(HeapMemory::reserve(asked).unwrap().len(), granted);
+fn size_is_rounded_to_whole_pages() {
+    for (requested, granted) in [(0, 4096), (1, 4096), (4096, 4096), (4097, 8192)] {
+        assert_eq!(HeapMemory::emulated(requested).unwrap().len(), granted);
+        assert_eq!(HeapMemory::reserve(requested).unwrap().len(), granted);
     }
 }
 
 #[test]
 #[cfg_attr(miri, ignore = "there is no address space to spare")]
-fn the_largest_heap_is_granted_in_part_at_least() {
+fn maximum_reservation_succeeds_at_least_partially() {
     let heap = HeapMemory::reserve(u64::MAX).unwrap();
     assert!(heap.len() >= RESERVE_BYTES_MIN && heap.len() <= HEAP_BYTES_MAX);
-    let last = PageNumber::of(heap.len() - 1);
+    let last = PageNumber::containing(heap.len() - 1);
     heap.install(last, &[7; PAGE_BYTES]);
     assert_eq!(heap.read::<u64>(heap.len() - 8), Ok(&0x0707_0707_0707_0707));
 }
 
 #[test]
-fn preparing_a_page_changes_nothing_that_is_seen() {
+fn prefault_has_no_visible_effect() {
     let mut heap = heap();
     let (present, absent) = (PageNumber(0), PageNumber(3));
     *heap.open::<u64>(0).unwrap() = 7;
     let before = heap.read::<u64>(8).unwrap();
-    heap.prepare(present.into());
-    heap.prepare(absent.into());
+    heap.prefault(present.into());
+    heap.prefault(absent.into());
     assert_eq!((*before, heap.read::<u64>(0)), (0, Ok(&7)));
     assert!(!heap.is_present(absent));
     heap.install_zero(absent);
@@ -67,17 +67,17 @@ fn preparing_a_page_changes_nothing_that_is_seen() {
 }
 
 #[test]
-fn a_run_is_prepared_and_evicted_as_its_pages_would_be() {
+fn range_prefault_and_eviction_match_per_page_behavior() {
     for mut heap in [
         HeapMemory::emulated(8 * PAGE_BYTES as u64).unwrap(),
         HeapMemory::reserve(8 * PAGE_BYTES as u64).unwrap(),
     ] {
         heap.install(PageNumber(3), &[3; PAGE_BYTES]);
-        heap.prepare(PageRun::new(PageNumber(2), 4));
+        heap.prefault(PageRange::new(PageNumber(2), 4));
         assert_eq!(heap.page_bytes(PageNumber(3)), Some(&[3; PAGE_BYTES]));
         heap.install(PageNumber(5), &[5; PAGE_BYTES]);
         heap.install(PageNumber(6), &[6; PAGE_BYTES]);
-        heap.evict_run(PageRun::new(PageNumber(2), 4));
+        heap.evict_range(PageRange::new(PageNumber(2), 4));
         assert_eq!(heap.present_pages().collect::<Vec<_>>(), [PageNumber(6)]);
         heap.install_zero(PageNumber(5));
         assert_eq!(heap.page_bytes(PageNumber(5)), Some(&[0; PAGE_BYTES]));
@@ -86,14 +86,14 @@ fn a_run_is_prepared_and_evicted_as_its_pages_would_be() {
 }
 
 #[test]
-fn what_is_used_stays_when_the_clock_passes() {
+fn clock_eviction_skips_referenced_pages() {
     let mut heap = HeapMemory::emulated(200 * PAGE_BYTES as u64).unwrap();
     let installed: Vec<_> = (0..200).step_by(3).map(PageNumber).collect();
     for page in &installed {
         heap.install_zero(*page);
     }
     // All have come since the hand passed, so the first round finds none.
-    let first = heap.unused(10);
+    let first = heap.eviction_candidates(10);
     assert_eq!(first, installed[..10]);
     let used = [PageNumber(0), PageNumber(99), PageNumber(198)];
     for page in used {
@@ -101,7 +101,7 @@ fn what_is_used_stays_when_the_clock_passes() {
             .unwrap();
     }
     heap.finish();
-    let mut unused = heap.unused(installed.len() - used.len());
+    let mut unused = heap.eviction_candidates(installed.len() - used.len());
     unused.sort_unstable();
     assert!(used.iter().all(|page| !unused.contains(page)));
     unused.extend(used);
@@ -110,7 +110,7 @@ fn what_is_used_stays_when_the_clock_passes() {
 }
 
 #[test]
-fn a_reference_survives_the_installation_of_another_page() {
+fn reference_stays_valid_when_another_page_is_installed() {
     let heap = heap();
     let before = heap.read::<u64>(8).unwrap();
     assert_eq!(
@@ -124,11 +124,11 @@ fn a_reference_survives_the_installation_of_another_page() {
 }
 
 #[test]
-fn damaged_pointers_are_refused() {
+fn invalid_offsets_are_rejected() {
     let heap = heap();
     for offset in [4 * 4096, 4 * 4096 - 7, u64::MAX, u64::MAX - 7] {
-        let refused = heap.read::<u64>(offset);
-        assert_eq!(refused, Err(AccessError::OutOfBounds { offset, length: 8 }));
+        let result = heap.read::<u64>(offset);
+        assert_eq!(result, Err(AccessError::OutOfBounds { offset, length: 8 }));
     }
     assert_eq!(
         heap.read::<u32>(2),
@@ -137,9 +137,9 @@ fn damaged_pointers_are_refused() {
             align: 4
         })
     );
-    let refused = heap.read_slice::<u64>(8, usize::MAX);
+    let result = heap.read_slice::<u64>(8, usize::MAX);
     assert_eq!(
-        refused,
+        result,
         Err(AccessError::OutOfBounds {
             offset: 8,
             length: u64::MAX
@@ -149,7 +149,7 @@ fn damaged_pointers_are_refused() {
 }
 
 #[test]
-fn an_access_that_misses_a_page_leaves_no_trace() {
+fn page_miss_has_no_side_effects() {
     let mut heap = heap();
     let missing = Err(AccessError::Missing {
         page: PageNumber(3),
@@ -185,25 +185,28 @@ fn values_opened_together_must_be_disjoint() {
 }
 
 #[test]
-fn lines_read_and_opened_are_listed_in_order_and_blind_ones_are_not() {
+fn read_set_is_sorted_and_excludes_blind_writes() {
     let mut heap = heap();
     heap.read::<u8>(2 * 4096 + 64).unwrap();
     heap.open::<u64>(128).unwrap();
     heap.overwrite(256, &[1]).unwrap();
     heap.read_slice::<u8>(4095, 2).unwrap();
-    let lines = |page, mask| PageLines {
+    let lines = |page, mask| PageCacheLines {
         page: PageNumber(page),
-        lines: LineMask(mask),
+        cache_lines: CacheLineMask(mask),
     };
     let expected = [lines(0, 1 << 2 | 1 << 63), lines(1, 1), lines(2, 2)];
     assert_eq!(heap.read_set(), expected);
-    assert_eq!(heap.saved_lines(PageNumber(0)), LineMask(1 << 2 | 1 << 4));
+    assert_eq!(
+        heap.saved_lines(PageNumber(0)),
+        CacheLineMask(1 << 2 | 1 << 4)
+    );
     heap.finish();
     assert!(heap.read_set().is_empty());
 }
 
 #[test]
-fn opening_without_change_sends_nothing() {
+fn open_without_change_yields_empty_write_set() {
     let mut heap = heap();
     *heap.open::<u64>(0).unwrap() = 5;
     *heap.open::<u64>(0).unwrap() = 0;
@@ -212,7 +215,7 @@ fn opening_without_change_sends_nothing() {
 }
 
 #[test]
-fn only_a_short_gap_that_was_read_is_bridged() {
+fn only_short_gaps_in_read_cache_lines_are_filled() {
     let mut heap = heap();
     let line = heap.open::<[u8; 64]>(0).unwrap();
     for at in [0, 5, 15] {
@@ -224,7 +227,7 @@ fn only_a_short_gap_that_was_read_is_bridged() {
     heap.open::<[u8; 64]>(2 * 4096).unwrap()[62] = 3;
     heap.overwrite(2 * 4096 + 65, &[3]).unwrap();
     assert_eq!(
-        runs_of(&heap.write_set()),
+        extents_of(&heap.write_set()),
         [
             (0, 0, vec![1, 0, 0, 0, 0, 1]),
             (0, 15, vec![1]),
@@ -237,18 +240,18 @@ fn only_a_short_gap_that_was_read_is_bridged() {
 }
 
 #[test]
-fn a_blind_write_is_sent_whole_even_if_nothing_changed() {
+fn unchanged_blind_write_is_in_write_set() {
     let mut heap = heap();
     heap.overwrite(4090, &[0; 10]).unwrap();
     assert_eq!(
-        runs_of(&heap.write_set()),
+        extents_of(&heap.write_set()),
         [(0, 4090, vec![0; 6]), (1, 0, vec![0; 4])]
     );
     assert!(heap.read_set().is_empty());
 }
 
 #[test]
-fn own_bytes_can_be_set_aside_while_a_foreign_change_goes_beneath() {
+fn write_set_can_be_reapplied_over_remote_change() {
     let mut heap = heap();
     heap.overwrite(0, &[1, 1]).unwrap();
     let own = heap.write_set();
@@ -259,7 +262,7 @@ fn own_bytes_can_be_set_aside_while_a_foreign_change_goes_beneath() {
 }
 
 #[test]
-fn an_evicted_page_comes_back_empty() {
+fn evicted_page_is_zeroed() {
     for mut heap in [
         HeapMemory::emulated(1 << 20).unwrap(),
         HeapMemory::reserve(1 << 20).unwrap(),
@@ -283,7 +286,7 @@ fn an_evicted_page_comes_back_empty() {
 }
 
 #[test]
-fn a_breach_of_the_rules_is_named() {
+fn precondition_violations_panic_with_message() {
     assert_panics("is present", || {
         heap().install(PageNumber(0), &[0; PAGE_BYTES])
     });
@@ -291,78 +294,80 @@ fn a_breach_of_the_rules_is_named() {
     assert_panics("must be present", || heap().write(PageNumber(3), 0, &[1]));
     assert_panics("leave page", || heap().write(PageNumber(0), 4095, &[1, 2]));
     // A transaction sees no foreign write, and keeps its pages.
-    let begun = || {
+    let in_transaction = || {
         let heap = heap();
         heap.read::<u8>(0).unwrap();
         heap
     };
-    assert_panics("in progress", || begun().write(PageNumber(1), 0, &[1]));
-    assert_panics("in progress", || begun().evict(PageNumber(1)));
+    assert_panics("in progress", || {
+        in_transaction().write(PageNumber(1), 0, &[1])
+    });
+    assert_panics("in progress", || in_transaction().evict(PageNumber(1)));
 }
 
 #[test]
-fn several_slices_are_lent_at_a_time_unless_they_disagree() {
+fn slices_coexist_unless_they_conflict() {
     let mut heap = heap();
-    let lender = Lender::new(&mut heap);
+    let slices = HeapSlices::new(&mut heap);
     {
-        let mut first = lender.slice_mut::<u64>(0, 4).unwrap();
-        let mut second = lender.slice_mut::<u64>(32, 4).unwrap();
-        let beside = lender.slice::<u64>(64, 600).unwrap();
+        let mut first = slices.slice_mut::<u64>(0, 4).unwrap();
+        let mut second = slices.slice_mut::<u64>(32, 4).unwrap();
+        let adjacent = slices.slice::<u64>(64, 600).unwrap();
         first.fill(1);
-        second.copy_from_slice(&[beside[0], 7, 7, 7]);
+        second.copy_from_slice(&[adjacent[0], 7, 7, 7]);
         assert!(matches!(
-            lender.slice::<u8>(0, 1),
-            Err(AccessError::Lent { .. })
+            slices.slice::<u8>(0, 1),
+            Err(AccessError::AlreadyBorrowed { .. })
         ));
         assert!(matches!(
-            lender.overwrite(63, &[1]),
-            Err(AccessError::Lent { .. })
+            slices.overwrite(63, &[1]),
+            Err(AccessError::AlreadyBorrowed { .. })
         ));
-        assert!(lender.slice::<u64>(4096, 512).is_ok());
+        assert!(slices.slice::<u64>(4096, 512).is_ok());
     }
-    lender.overwrite(4096, &[3]).unwrap();
-    assert_eq!(lender.slice::<u64>(0, 6).unwrap()[..], [1, 1, 1, 1, 0, 7]);
-    drop(lender);
+    slices.overwrite(4096, &[3]).unwrap();
+    assert_eq!(slices.slice::<u64>(0, 6).unwrap()[..], [1, 1, 1, 1, 0, 7]);
+    drop(slices);
     let expected = [
         (0, 0, [1_u64; 4].map(u64::to_le_bytes).concat()),
         (0, 40, [7_u64; 3].map(u64::to_le_bytes).concat()),
         (1, 0, vec![3]),
     ];
-    let runs: Vec<_> = runs_of(&heap.write_set());
-    let changed = |runs: &[(u32, u16, Vec<u8>)]| {
-        let bytes = runs.iter().flat_map(|(page, offset, bytes)| {
-            let places = (*offset..).zip(bytes);
-            places
+    let extents: Vec<_> = extents_of(&heap.write_set());
+    let changed = |extents: &[(u32, u16, Vec<u8>)]| {
+        let bytes = extents.iter().flat_map(|(page, offset, bytes)| {
+            let offsets = (*offset..).zip(bytes);
+            offsets
                 .filter(|(_, byte)| **byte != 0)
                 .map(|it| (*page, it.0, *it.1))
         });
         bytes.collect::<Vec<_>>()
     };
-    assert_eq!(changed(&runs), changed(&expected));
+    assert_eq!(changed(&extents), changed(&expected));
     heap.rollback();
     assert_eq!(heap.read::<[u64; 8]>(0), Ok(&[0; 8]));
 }
 
 #[test]
-fn what_is_missing_or_outside_is_not_lent() {
+fn missing_or_out_of_bounds_range_cannot_be_borrowed() {
     let mut heap = heap();
-    let lender = Lender::new(&mut heap);
+    let slices = HeapSlices::new(&mut heap);
     let page = PageNumber(3);
     for _ in 0..2 {
         // Nothing stays lent that was not given.
-        let missing = lender.slice_mut::<u8>(3 * 4096 - 1, 2).map(drop);
+        let missing = slices.slice_mut::<u8>(3 * 4096 - 1, 2).map(drop);
         assert_eq!(missing, Err(AccessError::Missing { page }));
     }
     assert!(matches!(
-        lender.slice::<u64>(u64::MAX - 7, 4),
+        slices.slice::<u64>(u64::MAX - 7, 4),
         Err(AccessError::OutOfBounds { .. })
     ));
-    lender.install_zero(page);
-    assert_eq!(lender.slice::<u8>(3 * 4096 - 1, 2).unwrap()[..], [0, 0]);
+    slices.install_zero(page);
+    assert_eq!(slices.slice::<u8>(3 * 4096 - 1, 2).unwrap()[..], [0, 0]);
 }
 
 #[test]
-fn what_was_written_is_known_as_it_was_before() {
+fn before_images_match_pages_before_transaction() {
     let mut heap = heap();
     heap.write(PageNumber(1), 8, &[1; 8]);
     heap.write(PageNumber(2), 4000, &[2; 8]);
@@ -372,15 +377,15 @@ fn what_was_written_is_known_as_it_was_before() {
     heap.overwrite(PAGE_BYTES as u64 + 8, &[9; 8]).unwrap();
     let pages = [PageNumber(1), PageNumber(2)];
     assert_eq!(heap.written_pages(), pages);
-    let originals = heap.originals(&pages);
+    let before_images = heap.before_images(&pages);
     heap.rollback();
     let before = pages.map(|page| *heap.page_bytes(page).unwrap());
-    assert_eq!(originals, before);
+    assert_eq!(before_images, before);
     assert_eq!((before[0][8], before[1][4000]), (1, 2));
 }
 
 #[test]
-fn writes_are_taken_out_of_a_transaction_that_keeps_what_it_has_read() {
+fn take_writes_undoes_writes_and_keeps_read_set() {
     let mut heap = heap();
     heap.write(PageNumber(0), 0, &[1; 64]);
     *heap.open::<[u8; 8]>(0).unwrap() = [1, 2, 1, 2, 1, 1, 1, 1];
@@ -390,12 +395,12 @@ fn writes_are_taken_out_of_a_transaction_that_keeps_what_it_has_read() {
     let writes = heap.take_writes();
     // The gap between the two is not sent, though its line was read.
     let expected = [(0, 1, vec![2]), (0, 3, vec![2]), (1, 0, vec![3; 2])];
-    assert_eq!(runs_of(&writes), expected);
+    assert_eq!(extents_of(&writes), expected);
     assert!(!heap.has_writes() && heap.write_set().is_empty());
     assert_eq!(heap.read_set(), reads);
     assert_eq!(heap.read::<[u8; 8]>(0), Ok(&[1; 8]));
     *heap.open::<u8>(9).unwrap() = 7;
-    assert_eq!(runs_of(&heap.write_set()), [(0, 9, vec![7])]);
+    assert_eq!(extents_of(&heap.write_set()), [(0, 9, vec![7])]);
     heap.rollback();
     assert!(heap.is_idle());
 }

@@ -14,8 +14,8 @@
 //!
 //! Each ring has one writer, who alone moves its head, and one reader, who alone moves its tail
 //! (Lamport, *Specifying concurrent program modules*, 1983). Either side can sleep, on something
-//! else than this memory; it says so before ([`doze`](Rings::doze)), and the other side, having
-//! moved something, finds that out ([`must_wake`](Rings::must_wake)) and wakes it. Both first store
+//! else than this memory; it says so before ([`prepare_to_sleep`](Rings::prepare_to_sleep)), and the other side, having
+//! moved something, finds that out ([`should_wake`](Rings::should_wake)) and wakes it. Both first store
 //! what they have to say, then pass a sequentially consistent fence, and then load what the other
 //! has said: so at least one of them sees the other (Dekker).
 //!
@@ -33,15 +33,15 @@
 //! and nothing else.
 
 #[cfg(test)]
+mod blocking_endpoint;
+#[cfg(test)]
 #[cfg(loom)]
 mod models;
 #[cfg(not(loom))]
 mod shared;
 #[cfg(loom)]
-#[path = "modelled.rs"]
+#[path = "loom_shared.rs"]
 mod shared;
-#[cfg(test)]
-mod sleeper;
 #[cfg(test)]
 #[cfg(not(loom))]
 mod tests;
@@ -50,7 +50,7 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering;
 
 use crate::Error;
-use crate::sys::processor;
+use crate::sys::current_cpu;
 use shared::{RING_BYTES, Shared, Word};
 
 /// One side of two rings.
@@ -59,11 +59,11 @@ pub struct Rings {
     outgoing: Ring,
     incoming: Ring,
     /// Where this side says whether it sleeps, and where the other does.
-    ours: Word,
-    theirs: Word,
+    own_wake_state: Word,
+    peer_wake_state: Word,
     /// Where this side says on which processor it runs, and where the other does.
-    our_processor: Word,
-    their_processor: Word,
+    own_cpu: Word,
+    peer_cpu: Word,
     /// Bytes pushed so far.
     pushed: u64,
     /// Bytes that the peer had pulled when this side last looked; it looks only for lack of room.
@@ -92,29 +92,29 @@ impl Ring {
 
 /// What a side that sleeps wants to be woken for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Wish {
+pub enum WakeOn {
     /// Something to pull that cannot wait.
     Urgent = 1,
     /// Anything to pull.
     Input = 2,
     /// That, or room to push.
-    InputOrRoom = 3,
+    InputOrSpace = 3,
 }
 
 /// A side that does not sleep wants nothing.
 const AWAKE: u64 = 0;
 
 /// The processor of a side that has not told it.
-const NOWHERE: u64 = 0;
+const UNKNOWN_CPU: u64 = 0;
 
 /// The processor of this thread, as the word for it has it.
-fn here() -> u64 {
-    processor().map_or(NOWHERE, |processor| u64::from(processor) + 1)
+fn encoded_cpu() -> u64 {
+    current_cpu().map_or(UNKNOWN_CPU, |cpu| u64::from(cpu) + 1)
 }
 
 impl Rings {
     /// Empty rings, and the descriptor by which a guest [`open`](Self::open)s their other side.
-    pub fn host() -> Result<(Self, OwnedFd), Error> {
+    pub fn create() -> Result<(Self, OwnedFd), Error> {
         let (shared, descriptor) = Shared::create()?;
         Ok((Self::new(shared, 0), descriptor))
     }
@@ -129,10 +129,10 @@ impl Rings {
             shared,
             outgoing: Ring::new(side),
             incoming: Ring::new(1 - side),
-            ours: Word::new(4 + side),
-            theirs: Word::new(5 - side),
-            our_processor: Word::new(6 + side),
-            their_processor: Word::new(7 - side),
+            own_wake_state: Word::new(4 + side),
+            peer_wake_state: Word::new(5 - side),
+            own_cpu: Word::new(6 + side),
+            peer_cpu: Word::new(7 - side),
             pushed: 0,
             pulled_by_peer: 0,
             pulled: 0,
@@ -148,7 +148,7 @@ impl Rings {
 
     /// Whether something can be [`push`](Self::push)ed.
     #[must_use]
-    pub fn has_room(&self) -> bool {
+    pub fn has_space(&self) -> bool {
         let pulled = self.shared.word(self.outgoing.tail).load(Ordering::Acquire);
         self.pushed.wrapping_sub(pulled) < RING_BYTES as u64
     }
@@ -159,12 +159,12 @@ impl Rings {
         let begin = self.pushed;
         let mut end = begin;
         for part in parts {
-            if self.room(end) < part.len() {
+            if self.free_space(end) < part.len() {
                 let pulled = self.shared.word(self.outgoing.tail).load(Ordering::Acquire);
                 distance(end, pulled)?;
                 self.pulled_by_peer = pulled;
             }
-            let taken = part.len().min(self.room(end));
+            let taken = part.len().min(self.free_space(end));
             self.copy_in(end, &part[..taken]);
             end += taken as u64;
             if taken < part.len() {
@@ -176,7 +176,7 @@ impl Rings {
             self.shared
                 .word(self.outgoing.head)
                 .store(end, Ordering::Release);
-            self.tell_processor();
+            self.publish_cpu();
         }
         Ok((end - begin) as usize)
     }
@@ -196,60 +196,62 @@ impl Rings {
     }
 
     /// Says that this side is about to sleep, and for what it wants to be woken. Returns whether it
-    /// may: `false` if that has come already. [`rouse`](Self::rouse) must follow the sleep.
-    pub fn doze(&self, wish: Wish) -> bool {
+    /// may: `false` if that has come already. [`mark_awake`](Self::mark_awake) must follow the sleep.
+    pub fn prepare_to_sleep(&self, wake_on: WakeOn) -> bool {
         self.shared
-            .word(self.ours)
-            .store(wish as u64, Ordering::Relaxed);
+            .word(self.own_wake_state)
+            .store(wake_on as u64, Ordering::Relaxed);
         self.shared.fence();
-        let may_sleep = !(self.has_input() || wish == Wish::InputOrRoom && self.has_room());
+        let may_sleep = !(self.has_input() || wake_on == WakeOn::InputOrSpace && self.has_space());
         if !may_sleep {
-            self.rouse();
+            self.mark_awake();
         }
         may_sleep
     }
 
     /// Says that this side is awake. A wake-up may be under way nevertheless.
-    pub fn rouse(&self) {
-        self.shared.word(self.ours).store(AWAKE, Ordering::Relaxed);
+    pub fn mark_awake(&self) {
+        self.shared
+            .word(self.own_wake_state)
+            .store(AWAKE, Ordering::Relaxed);
     }
 
-    /// Whether the peer sleeps and wants to be woken for what was just done: [`Wish::Urgent`] after
-    /// a push, or [`Wish::Input`] if that can wait, and [`Wish::InputOrRoom`] after a pull. It is
+    /// Whether the peer sleeps and wants to be woken for what was just done: [`WakeOn::Urgent`] after
+    /// a push, or [`WakeOn::Input`] if that can wait, and [`WakeOn::InputOrSpace`] after a pull. It is
     /// answered only once for each sleep.
     #[must_use]
-    pub fn must_wake(&self, done: Wish) -> bool {
+    pub fn should_wake(&self, event: WakeOn) -> bool {
         self.shared.fence();
-        let wish = self.shared.word(self.theirs);
-        let must_wake = wish.load(Ordering::Relaxed) >= done as u64;
-        if must_wake {
+        let state = self.shared.word(self.peer_wake_state);
+        let should_wake = state.load(Ordering::Relaxed) >= event as u64;
+        if should_wake {
             // What this takes back may be a later wish than the one that was seen, or none any
             // more. The peer is woken for it all the same, and to wake too often is safe.
-            wish.store(AWAKE, Ordering::Relaxed);
+            state.store(AWAKE, Ordering::Relaxed);
         }
-        must_wake
+        should_wake
     }
 
     /// Tells the peer on which processor this thread runs, from which it has just pushed something.
-    fn tell_processor(&self) {
-        let (word, here) = (self.shared.word(self.our_processor), here());
+    fn publish_cpu(&self) {
+        let (word, cpu) = (self.shared.word(self.own_cpu), encoded_cpu());
         // It is hardly ever another one, and the peer has it in its cache.
-        if word.load(Ordering::Relaxed) != here {
-            word.store(here, Ordering::Relaxed);
+        if word.load(Ordering::Relaxed) != cpu {
+            word.store(cpu, Ordering::Relaxed);
         }
     }
 
     /// Whether the peer was on the processor of this thread when it pushed something last: then only one of them can go on.
     /// `None` if that is not known.
     #[must_use]
-    pub fn peer_is_here(&self) -> Option<bool> {
-        let there = self.shared.word(self.their_processor);
-        let (there, here) = (there.load(Ordering::Relaxed), here());
-        (there != NOWHERE && here != NOWHERE).then_some(there == here)
+    pub fn peer_shares_cpu(&self) -> Option<bool> {
+        let peer_cpu = self.shared.word(self.peer_cpu);
+        let (peer_cpu, cpu) = (peer_cpu.load(Ordering::Relaxed), encoded_cpu());
+        (peer_cpu != UNKNOWN_CPU && cpu != UNKNOWN_CPU).then_some(peer_cpu == cpu)
     }
 
     /// Room for what begins at `end`, as far as is known without looking.
-    fn room(&self, end: u64) -> usize {
+    fn free_space(&self, end: u64) -> usize {
         RING_BYTES - end.wrapping_sub(self.pulled_by_peer) as usize
     }
 
@@ -288,7 +290,7 @@ impl std::fmt::Debug for Rings {
 fn distance(head: u64, tail: u64) -> Result<usize, Error> {
     let distance = head.wrapping_sub(tail);
     if distance > RING_BYTES as u64 {
-        return Err(Error::Ring);
+        return Err(Error::CorruptRing);
     }
     Ok(distance as usize)
 }

@@ -16,7 +16,7 @@ const CONTROL_BYTES: usize = 4096;
 /// Bytes that are shared.
 pub(super) const BYTES: usize = CONTROL_BYTES + 2 * RING_BYTES;
 /// Words that different sides write stand so far apart, because processors fetch pairs of lines.
-const APART: usize = 128;
+const WORD_STRIDE: usize = 128;
 
 /// One side's access to the memory, which is always [`BYTES`] long.
 pub(super) struct Shared(Mapping);
@@ -27,21 +27,21 @@ pub(super) struct Word(usize);
 
 impl Word {
     pub(super) const fn new(index: usize) -> Self {
-        assert!(index < CONTROL_BYTES / APART);
-        Self(index * APART)
+        assert!(index < CONTROL_BYTES / WORD_STRIDE);
+        Self(index * WORD_STRIDE)
     }
 }
 
 impl Shared {
     /// Zeroed memory, and the descriptor by which the other side [`open`](Self::open)s it.
     pub(super) fn create() -> Result<(Self, OwnedFd), Error> {
-        let (mapping, descriptor) = Mapping::shared(BYTES).map_err(refused)?;
+        let (mapping, descriptor) = Mapping::shared(BYTES).map_err(share_error)?;
         Ok((Self(mapping), descriptor))
     }
 
     pub(super) fn open(descriptor: &OwnedFd) -> Result<Self, Error> {
         Ok(Self(
-            Mapping::shared_by(descriptor, BYTES).map_err(refused)?,
+            Mapping::open_shared(descriptor, BYTES).map_err(share_error)?,
         ))
     }
 
@@ -49,11 +49,11 @@ impl Shared {
     #[cfg(test)]
     pub(super) fn pair() -> (Self, Self) {
         if cfg!(all(target_os = "linux", not(miri))) {
-            let (host, descriptor) = Self::create().unwrap();
-            (host, Self::open(&descriptor).unwrap())
+            let (creator, descriptor) = Self::create().unwrap();
+            (creator, Self::open(&descriptor).unwrap())
         } else {
-            let (host, guest) = Mapping::shared_pair(BYTES).unwrap();
-            (Self(host), Self(guest))
+            let (creator, opener) = Mapping::shared_pair(BYTES).unwrap();
+            (Self(creator), Self(opener))
         }
     }
 
@@ -98,7 +98,7 @@ impl Shared {
     }
 }
 
-fn refused(source: std::io::Error) -> Error {
+fn share_error(source: std::io::Error) -> Error {
     Error::Share {
         bytes: BYTES as u64,
         source,

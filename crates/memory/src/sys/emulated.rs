@@ -15,10 +15,10 @@ use std::sync::Arc;
 
 use plurix_wire::PAGE_BYTES;
 
-use super::{Gate, Memory};
+use super::{AccessControl, Memory};
 use crate::view::Access;
 #[cfg(not(all(target_os = "linux", not(miri))))]
-use crate::view::{Addresses, Mechanism};
+use crate::view::{FixedAddresses, Mechanism};
 
 /// Asked for at this alignment, zeroed memory comes from `calloc`, which leaves large blocks
 /// untouched; at a page's alignment the allocator would fill all of it with zeros.
@@ -60,29 +60,29 @@ pub(super) fn shared(_bytes: usize) -> io::Result<(Allocation, OwnedFd)> {
 
 /// As [`shared`].
 #[cfg(not(all(target_os = "linux", not(miri))))]
-pub(super) fn shared_by(_descriptor: &OwnedFd, _bytes: usize) -> io::Result<Allocation> {
+pub(super) fn open_shared(_descriptor: &OwnedFd, _bytes: usize) -> io::Result<Allocation> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
 /// Memory that two owners in one process share, as two processes share what is native: for Miri,
 /// which finds races.
 #[cfg(test)]
-pub(super) fn shared_pair(bytes: usize) -> io::Result<(Half, Half)> {
+pub(super) fn shared_pair(bytes: usize) -> io::Result<(SharedAllocation, SharedAllocation)> {
     let both = Arc::new(allocate(bytes)?);
-    Ok((Half(both.clone()), Half(both)))
+    Ok((SharedAllocation(both.clone()), SharedAllocation(both)))
 }
 
 /// One of two owners.
 #[cfg(test)]
-pub(super) struct Half(Arc<Allocation>);
+pub(super) struct SharedAllocation(Arc<Allocation>);
 
 #[cfg(test)]
-impl Memory for Half {
+impl Memory for SharedAllocation {
     fn base(&self) -> NonNull<u8> {
         self.0.base()
     }
 
-    fn give_back(&mut self, _range: Range<usize>) -> bool {
+    fn release(&mut self, _range: Range<usize>) -> bool {
         false
     }
 }
@@ -92,34 +92,34 @@ impl Memory for Half {
 pub(super) fn view(
     bytes: usize,
     mechanism: Mechanism,
-    _placement: Option<&Addresses>,
-) -> io::Result<Box<dyn Gate>> {
+    _placement: Option<&FixedAddresses>,
+) -> io::Result<Box<dyn AccessControl>> {
     match mechanism {
         Mechanism::Emulated => emulated_view(bytes),
-        Mechanism::Userfault | Mechanism::Protection => Err(io::ErrorKind::Unsupported.into()),
+        Mechanism::Userfault | Mechanism::Mprotect => Err(io::ErrorKind::Unsupported.into()),
     }
 }
 
 /// That of an emulated view.
-pub(super) fn emulated_view(bytes: usize) -> io::Result<Box<dyn Gate>> {
+pub(super) fn emulated_view(bytes: usize) -> io::Result<Box<dyn AccessControl>> {
     Ok(Box::new(Arc::new(allocate(bytes)?)))
 }
 
 /// Views of one process may have the same memory.
-impl Gate for Arc<Allocation> {
+impl AccessControl for Arc<Allocation> {
     fn bases(&self) -> [NonNull<u8>; 2] {
         [self.base(); 2]
     }
 
-    fn is_uniform(&self) -> bool {
+    fn supports_mixed_access(&self) -> bool {
         true
     }
 
-    fn change(&self, _range: Range<usize>, _from: Access, _to: Access) -> io::Result<u64> {
+    fn set_access(&self, _range: Range<usize>, _from: Access, _to: Access) -> io::Result<u64> {
         Ok(0)
     }
 
-    fn open(&self) -> io::Result<()> {
+    fn unprotect_all(&self) -> io::Result<()> {
         Ok(())
     }
 
@@ -130,19 +130,19 @@ impl Gate for Arc<Allocation> {
 
 /// Nor can pages.
 #[cfg(not(all(target_os = "linux", not(miri))))]
-pub(super) fn common_pages(_bytes: usize) -> io::Result<OwnedFd> {
+pub(super) fn create_host_pages(_bytes: usize) -> io::Result<OwnedFd> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// As [`common_pages`].
+/// As [`create_host_pages`].
 #[cfg(not(all(target_os = "linux", not(miri))))]
-pub(super) fn check_common_pages(_pages: &OwnedFd, _bytes: usize) -> io::Result<()> {
+pub(super) fn check_sealed_size(_pages: &OwnedFd, _bytes: usize) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
 /// No page faults are caught here.
 #[cfg(not(all(target_os = "linux", not(miri))))]
-pub(super) fn catch_faults(_serve: super::Serve) -> io::Result<()> {
+pub(super) fn install_fault_handler(_callback: super::FaultCallback) -> io::Result<()> {
     Ok(())
 }
 
@@ -160,10 +160,10 @@ impl AlternateStack {
 
 /// Nor does anything trap.
 #[cfg(not(all(target_os = "linux", not(miri))))]
-pub struct TrapFloor;
+pub struct TrapBaseline;
 
 #[cfg(not(all(target_os = "linux", not(miri))))]
-impl TrapFloor {
+impl TrapBaseline {
     /// Refuses.
     pub fn new() -> io::Result<Self> {
         Err(io::ErrorKind::Unsupported.into())
@@ -195,7 +195,7 @@ impl Memory for Allocation {
         unsafe { self.start.add(padding) }
     }
 
-    fn give_back(&mut self, _range: Range<usize>) -> bool {
+    fn release(&mut self, _range: Range<usize>) -> bool {
         false
     }
 }

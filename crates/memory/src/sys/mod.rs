@@ -10,11 +10,11 @@
     allow(dead_code, reason = "the memory of the rings is modelled there")
 )]
 
-mod common;
 mod emulated;
-mod gate;
+mod host_pages;
 #[cfg(all(target_os = "linux", not(miri)))]
 mod linux;
+mod view_memory;
 mod zeroed;
 
 use std::fs::File;
@@ -28,10 +28,10 @@ use emulated as native;
 #[cfg(all(target_os = "linux", not(miri)))]
 use linux as native;
 
-pub(crate) use common::{CommonPages, open_descriptor};
-pub(crate) use gate::{Gate, ViewMemory};
+pub(crate) use host_pages::{HostPages, open_descriptor};
 pub(crate) use native::AlternateStack;
-pub use native::TrapFloor;
+pub use native::TrapBaseline;
+pub(crate) use view_memory::{AccessControl, ViewMemory};
 pub(crate) use zeroed::ZeroedSlice;
 
 #[cfg(not(target_pointer_width = "64"))]
@@ -50,7 +50,7 @@ pub(crate) enum Backend {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Trap {
     /// `SIGSEGV`: the mapping forbids the access.
-    Segment,
+    Segv,
     /// `SIGBUS`: a userfaultfd says so.
     Bus,
 }
@@ -58,15 +58,15 @@ pub(crate) enum Trap {
 /// Who serves a page fault: told the address, and whether it was a store, where the processor tells.
 /// If it returns `true` the instruction is tried again, else the fault is treated as if nobody had
 /// been asked.
-pub(crate) type Serve = fn(Trap, usize, Option<bool>) -> bool;
+pub(crate) type FaultCallback = fn(Trap, usize, Option<bool>) -> bool;
 
-/// Asks `serve` at each page fault of this process that the kernel does not serve. To be called once.
-pub(crate) fn catch_faults(serve: Serve) -> io::Result<()> {
-    native::catch_faults(serve)
+/// Asks `callback` at each page fault of this process that the kernel does not serve. To be called once.
+pub(crate) fn install_fault_handler(callback: FaultCallback) -> io::Result<()> {
+    native::install_fault_handler(callback)
 }
 
 /// The processor on which this thread runs, if the system tells. It may be another one at any moment.
-pub(crate) fn processor() -> Option<u32> {
+pub(crate) fn current_cpu() -> Option<u32> {
     #[cfg(all(target_os = "linux", not(miri)))]
     // SAFETY: it has no conditions. That of the C library reads a word which the kernel keeps, where others ask the kernel.
     return u32::try_from(unsafe { libc::sched_getcpu() }).ok();
@@ -75,11 +75,11 @@ pub(crate) fn processor() -> Option<u32> {
 }
 
 /// Ends the process where no code of others may run.
-pub(crate) fn abort(why: &str) -> ! {
+pub(crate) fn abort(message: &str) -> ! {
     // SAFETY: if standard error is closed, nothing is written.
     let standard_error = unsafe { BorrowedFd::borrow_raw(2) };
     // If nobody can be told, it ends as well.
-    let _ = rustix::io::write(standard_error, why.as_bytes());
+    let _ = rustix::io::write(standard_error, message.as_bytes());
     std::process::abort()
 }
 
@@ -90,7 +90,7 @@ trait Memory: Send {
 
     /// Returns the memory behind `range` (whole pages) to the system, if that can be done; then
     /// its bytes are zero. Returns whether it was done.
-    fn give_back(&mut self, range: Range<usize>) -> bool;
+    fn release(&mut self, range: Range<usize>) -> bool;
 
     /// Has memory behind `range` (whole pages) at once, if that can be done; its bytes stay as they
     /// are. Returns whether it was done.
@@ -140,8 +140,8 @@ impl Mapping {
 
     /// What another process made by [`shared`](Self::shared), of the same length. Refuses memory
     /// that could be shortened, for to touch what is gone ends the process.
-    pub(crate) fn shared_by(descriptor: &OwnedFd, bytes: usize) -> io::Result<Self> {
-        Ok(Self::new(native::shared_by(descriptor, bytes)?, bytes))
+    pub(crate) fn open_shared(descriptor: &OwnedFd, bytes: usize) -> io::Result<Self> {
+        Ok(Self::new(native::open_shared(descriptor, bytes)?, bytes))
     }
 
     /// Zeroed memory that two owners in this process share, from the allocator.
@@ -228,9 +228,9 @@ impl Mapping {
     ///
     /// # Panics
     /// If the range leaves the mapping.
-    pub(crate) fn give_back(&mut self, range: Range<usize>) -> bool {
+    pub(crate) fn release(&mut self, range: Range<usize>) -> bool {
         assert!(range.start <= range.end && range.end <= self.bytes);
-        self.memory.give_back(range)
+        self.memory.release(range)
     }
 }
 

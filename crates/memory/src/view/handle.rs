@@ -2,7 +2,7 @@
 //!
 //! # Why a plain `&T` into memory that others write is sound
 //!
-//! *Within this station*: references are made here alone, each of a range that the registry `Lending` has
+//! *Within this station*: references are made here alone, each of a range that the registry `BorrowTable` has
 //! granted: nobody of this station holds a `&mut T` into the bytes of any other reference, whatever
 //! thread they are of. A range comes back when its guard is dropped, and a guard borrows the handle,
 //! which keeps the mapping. Every byte is initialised (the memfd is zeros), any bytes are a valid
@@ -39,7 +39,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::{Access, Cell, Inner, Mechanism, Number};
 use crate::AccessError;
-use crate::lending::{Exclusive, Lent, LentRange, Loan, Purpose, Shared};
+use crate::borrows::{BorrowGuard, BorrowKind, Borrowed, BorrowedRange, Exclusive, Shared};
 
 /// The program's side of a view; see the module's text. Clones share what is lent.
 #[derive(Clone)]
@@ -71,13 +71,13 @@ impl ViewHandle {
         offset: u64,
         count: usize,
     ) -> Result<Shared<'_, T>, AccessError> {
-        let loan = self.lend::<T>(offset, count, Purpose::Read)?;
+        let guard = self.try_borrow::<T>(offset, count, BorrowKind::Read)?;
         let first = self.pointer(offset);
         // SAFETY: the values lie in the view, aligned and initialised, and any bytes are a valid
         // `T`; nobody of this station writes to them before the loan ends, and no other station by
         // the promise of the module's text.
         let slice = unsafe { slice::from_raw_parts(first, count) };
-        Ok(Lent::new(slice, loan))
+        Ok(Borrowed::new(slice, guard))
     }
 
     /// Lends `count` values from `offset` to be changed, to one borrower.
@@ -86,30 +86,30 @@ impl ViewHandle {
         offset: u64,
         count: usize,
     ) -> Result<Exclusive<'_, T>, AccessError> {
-        let loan = self.lend::<T>(offset, count, Purpose::Write)?;
+        let guard = self.try_borrow::<T>(offset, count, BorrowKind::Write)?;
         let first = self.pointer(offset);
         // SAFETY: as in `slice`; and nobody of this station reads them before the loan ends.
         let slice = unsafe { slice::from_raw_parts_mut(first, count) };
-        Ok(Lent::new(slice, loan))
+        Ok(Borrowed::new(slice, guard))
     }
 
     /// Lends a number that others may load and store at the same time.
     pub fn cell<T: Number>(&self, offset: u64) -> Result<Cell<'_, T>, AccessError> {
-        let loan = self.lend::<T>(offset, 1, Purpose::Cell)?;
-        Ok(Cell::new(self.pointer(offset), loan))
+        let guard = self.try_borrow::<T>(offset, 1, BorrowKind::Cell)?;
+        Ok(Cell::new(self.pointer(offset), guard))
     }
 
     /// The address of `offset`, which was checked.
     pub(super) fn pointer<T>(&self, offset: u64) -> *mut T {
-        self.inner.memory.program(offset as usize).cast()
+        self.inner.memory.app_pointer(offset as usize).cast()
     }
 
-    pub(super) fn lend<T>(
+    pub(super) fn try_borrow<T>(
         &self,
         offset: u64,
         count: usize,
-        purpose: Purpose,
-    ) -> Result<Loan<'_>, AccessError> {
+        kind: BorrowKind,
+    ) -> Result<BorrowGuard<'_>, AccessError> {
         const { assert!(size_of::<T>() > 0, "a value in a view has bytes") };
         const {
             assert!(
@@ -127,39 +127,39 @@ impl ViewHandle {
                 align: align_of::<T>(),
             });
         }
-        let range = LentRange {
+        let range = BorrowedRange {
             offset,
             length,
-            purpose,
+            kind,
         };
         if self.inner.mechanism == Mechanism::Emulated {
-            self.require_open(range)?;
+            self.require_access(range)?;
         }
-        self.inner.lending.lend(range)
+        self.inner.borrows.try_borrow(range)
     }
 
     /// Nothing faults in an emulated view, so that closed pages are refused.
-    fn require_open(&self, range: LentRange) -> Result<(), AccessError> {
-        let needed = match range.purpose {
-            Purpose::Read => Access::Read,
-            Purpose::Write | Purpose::Cell | Purpose::Copy => Access::Write,
+    fn require_access(&self, range: BorrowedRange) -> Result<(), AccessError> {
+        let needed = match range.kind {
+            BorrowKind::Read => Access::Read,
+            BorrowKind::Write | BorrowKind::Cell | BorrowKind::Copy => Access::Write,
         };
         let end = range.offset + range.length;
         let pages = range.offset / PAGE_BYTES as u64..end.div_ceil(PAGE_BYTES as u64);
-        let closed = pages
+        let protected = pages
             .map(|page| PageNumber(page as u32))
             .find(|&page| self.inner.access(page) < needed);
-        match closed {
-            Some(page) if range.length > 0 => Err(AccessError::Closed { page }),
+        match protected {
+            Some(page) if range.length > 0 => Err(AccessError::Protected { page }),
             _ => Ok(()),
         }
     }
 
     /// The program's address of byte `at`, for tests that race on purpose.
     #[cfg(all(test, target_os = "linux", not(miri)))]
-    pub(super) fn raw(&self, at: usize) -> *mut u8 {
+    pub(super) fn raw_pointer(&self, at: usize) -> *mut u8 {
         assert!(at < self.inner.memory.len());
-        self.inner.memory.program(at)
+        self.inner.memory.app_pointer(at)
     }
 }
 

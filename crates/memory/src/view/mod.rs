@@ -18,7 +18,7 @@
 //! Rules for the protocol, beside what each function says:
 //! - To copy a page that the program may write: make it [`Access::Read`], then copy. A store that
 //!   comes later faults and waits until the handler opens the page again.
-//! - Never touch the program's side while holding a lock that [`Faults::fault`] takes.
+//! - Never touch the program's side while holding a lock that [`FaultHandler::fault`] takes.
 //! - A system call gets `EFAULT` for memory that is closed, and raises no fault. Calls that go through
 //!   the C library are served all the same (`touch.rs`); for others programs touch what they hand over.
 //!
@@ -28,19 +28,19 @@
 
 #![allow(unsafe_code)]
 
-mod addresses;
-mod buffers;
-mod cells;
-mod copies;
-mod diffs;
-mod faults;
-mod filling;
+mod atomic_cell;
+mod atomic_copy;
+mod buffer_pool;
+mod cache_warming;
+mod fault_dispatch;
+mod fill;
+mod fixed_addresses;
 mod handle;
-mod patch;
-mod stack;
+mod masked_store;
 #[cfg(all(target_os = "linux", not(miri)))]
-mod touch;
-mod warm;
+mod prefault;
+mod signal_stack;
+mod twins;
 
 use std::fmt;
 use std::io;
@@ -51,29 +51,29 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use plurix_wire::{HEAP_BYTES_MAX, PAGE_BYTES, PageBytes, PageNumber};
 
 use crate::Error;
-use crate::common::CommonMemory;
-use crate::diff::Comparer;
-use crate::lending::{Lending, LentRange, Purpose};
+use crate::borrows::{BorrowKind, BorrowTable, BorrowedRange};
+use crate::host_shared::HostMemory;
+use crate::simd_compare::Comparer;
 use crate::sys::{Backend, ViewMemory, ZeroedSlice};
-use buffers::Buffers;
-use diffs::Twins;
-use faults::Registration;
-use filling::Filled;
-use patch::Patcher;
+use buffer_pool::BufferPool;
+use fault_dispatch::Registration;
+use fill::FilledPages;
+use masked_store::Patcher;
+use twins::Twins;
 
 pub use plurix_protocol::team::Access;
-pub use plurix_wire::message::PageRun;
+pub use plurix_wire::message::PageRange;
 
-pub use addresses::Addresses;
-pub use cells::{Cell, Number};
-pub use faults::Faults;
+pub use atomic_cell::{Cell, Number};
+pub use fault_dispatch::FaultHandler;
+pub use fixed_addresses::FixedAddresses;
 pub use handle::ViewHandle;
-pub use stack::with_fault_stack;
+pub use signal_stack::with_fault_stack;
 #[cfg(all(target_os = "linux", not(miri)))]
-pub(crate) use {faults::is_any_served, touch::touch};
+pub(crate) use {fault_dispatch::is_any_view_registered, prefault::prefault};
 
 /// Pages on either side of one that is put back that may be put back with it.
-const REACH_PAGES: usize = 4096;
+const REMAP_RADIUS_PAGES: usize = 4096;
 
 /// How pages are closed to the program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -81,7 +81,7 @@ pub enum Mechanism {
     /// By a userfaultfd: the fastest, and without a limit on how scattered open pages are.
     Userfault,
     /// By `mprotect`, where userfaultfd is forbidden or unknown to the kernel.
-    Protection,
+    Mprotect,
     /// Not at all: memory from the allocator, for simulation and Miri. Nothing faults; who uses it
     /// asks [`View::access`] first. Slices are lent of open pages alone, and as both sides are one
     /// mapping here, the protocol must not touch what is lent: it panics.
@@ -92,7 +92,7 @@ impl fmt::Display for Mechanism {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Userfault => "userfaultfd",
-            Self::Protection => "mprotect",
+            Self::Mprotect => "mprotect",
             Self::Emulated => "emulation",
         })
     }
@@ -104,12 +104,12 @@ impl fmt::Display for Mechanism {
 pub struct View {
     inner: Arc<Inner>,
     twins: Twins,
-    filled: Filled,
-    buffers: Buffers,
+    filled: FilledPages,
+    buffers: BufferPool,
     comparer: Comparer,
     patcher: Patcher,
     system_calls: u64,
-    why_not_userfault: Option<String>,
+    fallback_reason: Option<String>,
     /// What the kernel refused the protocol, which cannot do anything about it.
     pub(crate) failure: Option<Error>,
 }
@@ -124,12 +124,12 @@ struct Inner {
     table: ZeroedSlice<AtomicU8>,
     /// Held while pages are opened or closed, and by the handler while it puts one back: never
     /// while anybody touches the program's side, nor while the protocol is asked.
-    changing: Mutex<()>,
+    protection_lock: Mutex<()>,
     /// Everything is open for ever.
     is_abandoned: AtomicBool,
-    lending: Lending,
+    borrows: BorrowTable,
     /// Others have the same memory.
-    is_common: AtomicBool,
+    is_host_shared: AtomicBool,
 }
 
 impl View {
@@ -144,28 +144,30 @@ impl View {
     pub fn reserve_at(
         bytes: u64,
         mechanism: Option<Mechanism>,
-        wanted: Option<&Addresses>,
+        placement: Option<&FixedAddresses>,
     ) -> Result<Self, Error> {
         let bytes = bytes.clamp(1, HEAP_BYTES_MAX);
         let bytes = bytes.next_multiple_of(PAGE_BYTES as u64);
-        let by = |mechanism| {
-            Self::with_mechanism(bytes as usize, mechanism, wanted).map_err(|source| Error::View {
-                bytes,
-                mechanism,
-                source,
+        let reserve_with = |mechanism| {
+            Self::with_mechanism(bytes as usize, mechanism, placement).map_err(|source| {
+                Error::View {
+                    bytes,
+                    mechanism,
+                    source,
+                }
             })
         };
         if let Some(mechanism) = mechanism {
-            return by(mechanism);
+            return reserve_with(mechanism);
         }
         if cfg!(not(all(target_os = "linux", not(miri)))) {
-            return by(Mechanism::Emulated);
+            return reserve_with(Mechanism::Emulated);
         }
-        match Self::with_mechanism(bytes as usize, Mechanism::Userfault, wanted) {
+        match Self::with_mechanism(bytes as usize, Mechanism::Userfault, placement) {
             Ok(view) => Ok(view),
             Err(error) => {
-                let mut view = by(Mechanism::Protection)?;
-                view.why_not_userfault = Some(error.to_string());
+                let mut view = reserve_with(Mechanism::Mprotect)?;
+                view.fallback_reason = Some(error.to_string());
                 Ok(view)
             }
         }
@@ -174,47 +176,47 @@ impl View {
     fn with_mechanism(
         bytes: usize,
         mechanism: Mechanism,
-        wanted: Option<&Addresses>,
+        placement: Option<&FixedAddresses>,
     ) -> io::Result<Self> {
         let backend = match mechanism {
-            Mechanism::Userfault | Mechanism::Protection => Backend::Native,
+            Mechanism::Userfault | Mechanism::Mprotect => Backend::Native,
             Mechanism::Emulated => Backend::Emulated,
         };
-        Self::of(
-            ViewMemory::new(bytes, mechanism, wanted)?,
+        Self::from_memory(
+            ViewMemory::new(bytes, mechanism, placement)?,
             mechanism,
             backend,
         )
     }
 
     /// An emulated view of memory that others have as well.
-    pub fn emulated_on(common: &CommonMemory) -> io::Result<Self> {
-        let memory = ViewMemory::emulated_on(common.pages(), common.page_bytes())?;
-        let view = Self::of(memory, Mechanism::Emulated, Backend::Emulated)?;
-        view.inner.is_common.store(true, Ordering::Relaxed);
+    pub fn emulated_on(host_memory: &HostMemory) -> io::Result<Self> {
+        let memory = ViewMemory::emulated_on(host_memory.pages(), host_memory.page_bytes())?;
+        let view = Self::from_memory(memory, Mechanism::Emulated, Backend::Emulated)?;
+        view.inner.is_host_shared.store(true, Ordering::Relaxed);
         Ok(view)
     }
 
-    fn of(memory: ViewMemory, mechanism: Mechanism, backend: Backend) -> io::Result<Self> {
+    fn from_memory(memory: ViewMemory, mechanism: Mechanism, backend: Backend) -> io::Result<Self> {
         let inner = Inner {
             registration: OnceLock::new(),
             table: ZeroedSlice::new(backend, memory.len() / PAGE_BYTES)?,
             memory,
             mechanism,
-            changing: Mutex::default(),
+            protection_lock: Mutex::default(),
             is_abandoned: AtomicBool::new(false),
-            lending: Lending::default(),
-            is_common: AtomicBool::new(false),
+            borrows: BorrowTable::default(),
+            is_host_shared: AtomicBool::new(false),
         };
         Ok(Self {
-            filled: Filled::new(backend, inner.page_count())?,
-            buffers: Buffers::default(),
+            filled: FilledPages::new(backend, inner.page_count())?,
+            buffers: BufferPool::default(),
             inner: Arc::new(inner),
             twins: Twins::default(),
             comparer: Comparer::detect(),
             patcher: Patcher::detect(),
             system_calls: 0,
-            why_not_userfault: None,
+            fallback_reason: None,
             failure: None,
         })
     }
@@ -223,15 +225,15 @@ impl View {
     ///
     /// # Errors
     /// [`Error::View`]; then the view is of no use any more.
-    pub fn adopt(&mut self, common: &CommonMemory) -> Result<(), Error> {
-        let adopted = match common.pages().descriptor() {
-            Some(pages) if common.page_bytes() == self.inner.memory.len() => {
-                self.inner.memory.gate().adopt(pages)
+    pub fn attach(&mut self, host_memory: &HostMemory) -> Result<(), Error> {
+        let result = match host_memory.pages().descriptor() {
+            Some(pages) if host_memory.page_bytes() == self.inner.memory.len() => {
+                self.inner.memory.access_control().attach(pages)
             }
             _ => Err(io::ErrorKind::InvalidInput.into()),
         };
-        self.inner.is_common.store(true, Ordering::Relaxed);
-        adopted.map_err(|source| Error::View {
+        self.inner.is_host_shared.store(true, Ordering::Relaxed);
+        result.map_err(|source| Error::View {
             bytes: self.len(),
             mechanism: self.mechanism(),
             source,
@@ -253,8 +255,8 @@ impl View {
 
     /// Why this view does without userfaultfd, if it was free to choose.
     #[must_use]
-    pub fn why_not_userfault(&self) -> Option<&str> {
-        self.why_not_userfault.as_deref()
+    pub fn fallback_reason(&self) -> Option<&str> {
+        self.fallback_reason.as_deref()
     }
 
     /// How often the kernel was asked to change what is open.
@@ -273,21 +275,21 @@ impl View {
     /// fault ends the process. Emulated views never ask.
     ///
     /// # Errors
-    /// [`Error::TooManyViews`], among which those count that only handles keep, or [`Error::Faults`] if
+    /// [`Error::TooManyViews`], among which those count that only handles keep, or [`Error::FaultSetup`] if
     /// the signals cannot be caught.
-    pub fn on_fault(&mut self, faults: Arc<dyn Faults>) -> Result<(), Error> {
+    pub fn set_fault_handler(&mut self, handler: Arc<dyn FaultHandler>) -> Result<(), Error> {
         if self.mechanism() == Mechanism::Emulated {
             return Ok(());
         }
-        let place = &self.inner.registration;
-        let registration = match place.get() {
+        let cell = &self.inner.registration;
+        let registration = match cell.get() {
             Some(registration) => registration,
             None => {
                 let registration = Registration::new(&self.inner)?;
-                place.get_or_init(|| registration)
+                cell.get_or_init(|| registration)
             }
         };
-        registration.ask(Some(faults));
+        registration.set_handler(Some(handler));
         Ok(())
     }
 
@@ -317,29 +319,30 @@ impl View {
     ///
     /// # Panics
     /// If the run leaves the view.
-    pub fn set_access(&mut self, run: PageRun, access: Access) -> Result<(), Error> {
+    pub fn set_access(&mut self, range: PageRange, access: Access) -> Result<(), Error> {
         let inner = &*self.inner;
-        let mut rest = inner.pages_of(run);
-        let _changing = inner.lock();
+        let mut rest = inner.page_indices(range);
+        let _guard = inner.lock();
         if inner.is_abandoned() {
             return Ok(());
         }
-        let at_once = access == Access::None || inner.memory.gate().is_uniform();
+        let any_old_access =
+            access == Access::None || inner.memory.access_control().supports_mixed_access();
         while let Some(first) = rest.find(|&page| inner.access_at(page) != access) {
             let from = inner.access_at(first);
             // To protect what is protected already changes nothing, nor to open what is open.
-            let passes_over = at_once || from != Access::None;
+            let can_skip_unchanged = any_old_access || from != Access::None;
             let mut end = first + 1;
             for page in rest.clone() {
                 let old = inner.access_at(page);
-                if old == from || (at_once && old != access) {
+                if old == from || (any_old_access && old != access) {
                     end = page + 1;
-                } else if !(passes_over && old == access) {
+                } else if !(can_skip_unchanged && old == access) {
                     break;
                 }
             }
             rest.start = end;
-            self.system_calls += inner.change(first..end, from, access)?;
+            self.system_calls += inner.change_access(first..end, from, access)?;
         }
         Ok(())
     }
@@ -349,9 +352,9 @@ impl View {
     ///
     /// # Panics
     /// If the page lies beyond the view.
-    pub fn copy_out(&self, page: PageNumber, into: &mut PageBytes) {
-        self.inner.assert_not_lent(page, false);
-        let words = self.inner.memory.page(start_of(page));
+    pub fn read_page(&self, page: PageNumber, into: &mut PageBytes) {
+        self.inner.assert_not_borrowed(page, false);
+        let words = self.inner.memory.page(page_offset(page));
         if self.inner.access(page) < Access::Write {
             // SAFETY: the program can store to pages with `Access::Write` alone, and the protocol
             // stores by `&mut View`, so nobody changes the page; `into` is elsewhere, for it is borrowed
@@ -371,17 +374,17 @@ impl View {
 
     /// Opens everything for ever: the program runs on, on whatever bytes there are, without faults,
     /// until it asks somebody who knows better. Threads that wait in a fault go on as soon as
-    /// [`Faults::fault`] returns.
+    /// [`FaultHandler::fault`] returns.
     pub fn abandon(&mut self) -> Result<(), Error> {
         let inner = &*self.inner;
-        let _changing = inner.lock();
+        let _guard = inner.lock();
         if inner.is_abandoned() {
             return Ok(());
         }
         self.system_calls += 1;
-        let answer = inner.memory.gate().open();
-        answer.map_err(|source| Error::Access {
-            run: inner.whole(),
+        let result = inner.memory.access_control().unprotect_all();
+        result.map_err(|source| Error::Access {
+            range: inner.all_pages(),
             source,
         })?;
         inner.is_abandoned.store(true, Ordering::Release);
@@ -401,19 +404,22 @@ impl Drop for View {
         // as it must.
         let _ = self.abandon();
         if let Some(registration) = self.inner.registration.get() {
-            registration.ask(None);
+            registration.set_handler(None);
         }
     }
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        if self.is_common.load(Ordering::Relaxed) {
+        if self.is_host_shared.load(Ordering::Relaxed) {
             return;
         }
         // To unmap what has memory behind it takes long, and nobody else of the process can map anything
         // meanwhile; the memory goes without that. If the kernel refuses, it goes with the mapping.
-        let _ = self.memory.gate().discard(bytes_of(0..self.page_count()));
+        let _ = self
+            .memory
+            .access_control()
+            .discard(byte_range(0..self.page_count()));
     }
 }
 
@@ -433,19 +439,19 @@ impl Inner {
         self.table.len()
     }
 
-    fn whole(&self) -> PageRun {
+    fn all_pages(&self) -> PageRange {
         let count = u32::try_from(self.page_count()).unwrap_or(u32::MAX);
-        PageRun::new(PageNumber(0), count)
+        PageRange::new(PageNumber(0), count)
     }
 
-    /// The indices of the pages of `run`.
+    /// The indices of the pages of `range`.
     ///
     /// # Panics
     /// If it leaves the view.
-    fn pages_of(&self, run: PageRun) -> Range<usize> {
-        let first = run.first.0 as usize;
-        let pages = first..first + run.count as usize;
-        assert!(pages.end <= self.page_count(), "{run} leave the view");
+    fn page_indices(&self, range: PageRange) -> Range<usize> {
+        let first = range.first.0 as usize;
+        let pages = first..first + range.count as usize;
+        assert!(pages.end <= self.page_count(), "{range} leave the view");
         pages
     }
 
@@ -469,81 +475,86 @@ impl Inner {
     }
 
     fn lock(&self) -> MutexGuard<'_, ()> {
-        self.changing.lock().unwrap_or_else(PoisonError::into_inner)
+        self.protection_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes pages from one access to another; returns the number of system calls. If the kernel
     /// refuses, it may have done a part, and all of them are closed.
-    fn change(&self, pages: Range<usize>, from: Access, to: Access) -> Result<u64, Error> {
-        let gate = self.memory.gate();
-        let answer = gate.change(bytes_of(pages.clone()), from, to);
-        let closed = answer.is_err()
-            && gate
-                .change(bytes_of(pages.clone()), from, Access::None)
+    fn change_access(&self, pages: Range<usize>, from: Access, to: Access) -> Result<u64, Error> {
+        let access_control = self.memory.access_control();
+        let result = access_control.set_access(byte_range(pages.clone()), from, to);
+        let revoked = result.is_err()
+            && access_control
+                .set_access(byte_range(pages.clone()), from, Access::None)
                 .is_ok();
-        if answer.is_ok() || closed {
-            let access = if closed { Access::None } else { to };
+        if result.is_ok() || revoked {
+            let access = if revoked { Access::None } else { to };
             for page in pages.clone() {
                 self.table[page].store(access as u8, Ordering::Release);
             }
         }
-        answer.map_err(|source| {
-            let run = PageRun::new(PageNumber(pages.start as u32), pages.len() as u32);
+        result.map_err(|source| {
+            let range = PageRange::new(PageNumber(pages.start as u32), pages.len() as u32);
             let is_full = source.kind() == io::ErrorKind::OutOfMemory;
-            if is_full && self.mechanism == Mechanism::Protection {
-                Error::TooManyMappings { run, source }
+            if is_full && self.mechanism == Mechanism::Mprotect {
+                Error::TooManyMappings { range, source }
             } else {
-                Error::Access { run, source }
+                Error::Access { range, source }
             }
         })
     }
 
-    /// Puts `page` back where the access to it suffices for `wants`, with neighbours of the same access
+    /// Puts `page` back where the access to it suffices for `required`, with neighbours of the same access
     /// where that costs nothing; returns whether that was so.
-    fn serve_again(&self, page: usize, wants: Access) -> bool {
-        let _changing = self.lock();
+    fn try_remap(&self, page: usize, required: Access) -> bool {
+        let _guard = self.lock();
         if self.is_abandoned() {
             return true;
         }
         let access = self.access_at(page);
-        if access < wants {
+        if access < required {
             return false;
         }
-        let gate = self.memory.gate();
+        let access_control = self.memory.access_control();
         let (mut first, mut end) = (page, page + 1);
-        if gate.is_uniform() {
-            let is_alike = |page: &usize| self.access_at(*page) == access;
-            let before = (page.saturating_sub(REACH_PAGES)..page).rev();
-            let behind = end..self.page_count().min(end + REACH_PAGES);
-            first -= before.take_while(is_alike).count();
-            end += behind.take_while(is_alike).count();
+        if access_control.supports_mixed_access() {
+            let has_same_access = |page: &usize| self.access_at(*page) == access;
+            let before = (page.saturating_sub(REMAP_RADIUS_PAGES)..page).rev();
+            let after = end..self.page_count().min(end + REMAP_RADIUS_PAGES);
+            first -= before.take_while(has_same_access).count();
+            end += after.take_while(has_same_access).count();
         }
-        gate.renew(bytes_of(first..end), access).is_ok()
+        access_control.remap(byte_range(first..end), access).is_ok()
     }
 
     /// Where both sides are one mapping, the protocol keeps away from what is lent.
-    fn assert_not_lent(&self, page: PageNumber, to_write: bool) {
+    fn assert_not_borrowed(&self, page: PageNumber, for_write: bool) {
         if self.mechanism == Mechanism::Emulated {
-            let wanted = LentRange {
+            let requested = BorrowedRange {
                 offset: page.offset(),
                 length: PAGE_BYTES as u64,
-                purpose: match to_write {
-                    true => Purpose::Write,
-                    false => Purpose::Read,
+                kind: match for_write {
+                    true => BorrowKind::Write,
+                    false => BorrowKind::Read,
                 },
             };
-            let lent = self.lending.overlapping(wanted);
-            assert!(lent.is_none(), "page {page} of an emulated view is lent");
+            let conflict = self.borrows.find_conflict(requested);
+            assert!(
+                conflict.is_none(),
+                "page {page} of an emulated view is lent"
+            );
         }
     }
 }
 
 /// Position of the page's first byte in the view.
-fn start_of(page: PageNumber) -> usize {
+fn page_offset(page: PageNumber) -> usize {
     page.0 as usize * PAGE_BYTES
 }
 
-fn bytes_of(pages: Range<usize>) -> Range<usize> {
+fn byte_range(pages: Range<usize>) -> Range<usize> {
     pages.start * PAGE_BYTES..pages.end * PAGE_BYTES
 }
 

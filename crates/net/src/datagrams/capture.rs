@@ -8,11 +8,11 @@ use std::io::{self, Read as _};
 use std::time::Duration;
 
 use bytes::Bytes;
-use plurix_memory::hear_everything;
+use plurix_memory::enable_promiscuous_mode;
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::sockets::{interfaces, widen};
-use super::{DATAGRAM_BYTES, HeardPage, decode};
+use super::sockets::{enlarge_receive_buffer, interfaces};
+use super::{DATAGRAM_BYTES, PageDatagram, decode};
 
 /// The number of IPv4 among all that Ethernet carries.
 const IPV4: u16 = 0x0800;
@@ -20,25 +20,25 @@ const IPV4: u16 = 0x0800;
 const UDP: u8 = 17;
 const UDP_HEADER_BYTES: usize = 8;
 /// Datagrams of which fragments are missing.
-const BEGUN_MAX: usize = 64;
+const MAX_PARTIAL_DATAGRAMS: usize = 64;
 /// The longest packet.
-const PACKET_BYTES_MAX: usize = 1 << 16;
+const MAX_PACKET_BYTES: usize = 1 << 16;
 
 /// See the module's text.
 #[derive(Debug)]
-pub struct Capture {
+pub struct PacketCapture {
     socket: Socket,
     packet: Vec<u8>,
-    fragments: Fragments,
+    fragments: Reassembler,
 }
 
-impl Capture {
+impl PacketCapture {
     /// Hears what passes one interface, or all of this machine.
     ///
     /// # Errors
     /// [`io::ErrorKind::PermissionDenied`] without the right to that (`CAP_NET_RAW`); [`io::ErrorKind::NotFound`] if there is
     /// no such interface.
-    pub fn of(interface: Option<&str>) -> io::Result<Self> {
+    pub fn open(interface: Option<&str>) -> io::Result<Self> {
         let protocol = Protocol::from(i32::from(IPV4.to_be()));
         let socket = Socket::new(Domain::PACKET, Type::DGRAM, Some(protocol))?;
         let all = interfaces()?.into_iter();
@@ -48,84 +48,84 @@ impl Capture {
             return Err(io::ErrorKind::NotFound.into());
         }
         for index in wanted {
-            hear_everything(&socket, index)?;
+            enable_promiscuous_mode(&socket, index)?;
         }
-        widen(&socket)?;
+        enlarge_receive_buffer(&socket)?;
         Ok(Self {
             socket,
-            packet: vec![0; PACKET_BYTES_MAX],
-            fragments: Fragments::default(),
+            packet: vec![0; MAX_PACKET_BYTES],
+            fragments: Reassembler::default(),
         })
     }
 
     /// Waits for packets for so long, and no longer.
-    pub fn set_patience(&self, patience: Duration) -> io::Result<()> {
-        self.socket.set_read_timeout(Some(patience))
+    pub fn set_read_timeout(&self, timeout: Duration) -> io::Result<()> {
+        self.socket.set_read_timeout(Some(timeout))
     }
 
     /// Takes the next packet; `None` if no page is complete with it.
     ///
     /// # Errors
     /// [`io::ErrorKind::WouldBlock`] if there is none.
-    pub fn hear(&mut self) -> io::Result<Option<HeardPage>> {
+    pub fn receive(&mut self) -> io::Result<Option<PageDatagram>> {
         let length = self.socket.read(&mut self.packet)?;
-        let datagram = self.fragments.take(&self.packet[..length]);
+        let datagram = self.fragments.push(&self.packet[..length]);
         Ok(datagram.and_then(|datagram| decode(&datagram)))
     }
 }
 
 /// Who sent a datagram, to whom, and its number among those.
-type Id = ([u8; 8], [u8; 2]);
+type DatagramId = ([u8; 8], [u8; 2]);
 
 /// Datagrams of which some fragments have come.
 #[derive(Debug, Default)]
-struct Fragments(VecDeque<Begun>);
+struct Reassembler(VecDeque<PartialDatagram>);
 
 #[derive(Debug)]
-struct Begun {
-    id: Id,
+struct PartialDatagram {
+    id: DatagramId,
     bytes: Vec<u8>,
-    came: usize,
+    received_bytes: usize,
 }
 
-impl Fragments {
+impl Reassembler {
     /// Takes a packet; returns what a datagram of UDP holds that is complete with it, if it is as long as one of ours.
-    fn take(&mut self, packet: &[u8]) -> Option<Bytes> {
+    fn push(&mut self, packet: &[u8]) -> Option<Bytes> {
         let header = packet.first_chunk::<20>()?;
         let header_bytes = usize::from(header[0] & 0xf) * 4;
         let length = usize::from(u16::from_be_bytes([header[2], header[3]]));
-        let place = u16::from_be_bytes([header[6], header[7]]);
-        let at = usize::from(place & 0x1fff) * 8;
+        let flags_and_offset = u16::from_be_bytes([header[6], header[7]]);
+        let offset = usize::from(flags_and_offset & 0x1fff) * 8;
         // Behind a short packet there may be padding.
         let bytes = packet.get(header_bytes..length)?;
-        let whole = UDP_HEADER_BYTES + DATAGRAM_BYTES;
-        if header[9] != UDP || at + bytes.len() > whole {
+        let total_bytes = UDP_HEADER_BYTES + DATAGRAM_BYTES;
+        if header[9] != UDP || offset + bytes.len() > total_bytes {
             return None;
         }
-        if bytes.len() == whole {
+        if bytes.len() == total_bytes {
             return Some(Bytes::copy_from_slice(&bytes[UDP_HEADER_BYTES..]));
         }
         let id = (*header[12..].first_chunk()?, [header[4], header[5]]);
-        let known = self.0.iter().position(|begun| begun.id == id);
-        let index = known.unwrap_or_else(|| self.begin(id, whole));
-        let begun = &mut self.0[index];
-        begun.bytes[at..][..bytes.len()].copy_from_slice(bytes);
-        begun.came += bytes.len();
-        if begun.came < whole {
+        let known = self.0.iter().position(|partial| partial.id == id);
+        let index = known.unwrap_or_else(|| self.start_datagram(id, total_bytes));
+        let partial = &mut self.0[index];
+        partial.bytes[offset..][..bytes.len()].copy_from_slice(bytes);
+        partial.received_bytes += bytes.len();
+        if partial.received_bytes < total_bytes {
             return None;
         }
         let datagram = self.0.remove(index)?;
         Some(Bytes::from(datagram.bytes).slice(UDP_HEADER_BYTES..))
     }
 
-    fn begin(&mut self, id: Id, whole: usize) -> usize {
-        if self.0.len() == BEGUN_MAX {
+    fn start_datagram(&mut self, id: DatagramId, total_bytes: usize) -> usize {
+        if self.0.len() == MAX_PARTIAL_DATAGRAMS {
             self.0.pop_front();
         }
-        self.0.push_back(Begun {
+        self.0.push_back(PartialDatagram {
             id,
-            bytes: vec![0; whole],
-            came: 0,
+            bytes: vec![0; total_bytes],
+            received_bytes: 0,
         });
         self.0.len() - 1
     }
@@ -136,44 +136,44 @@ mod tests {
     use super::*;
 
     /// A packet with a part of a datagram.
-    fn packet(number: u8, at: usize, part: &[u8]) -> Vec<u8> {
+    fn packet(number: u8, offset: usize, payload: &[u8]) -> Vec<u8> {
         let mut packet = vec![0; 20];
         packet[0] = 0x45;
-        packet[2..4].copy_from_slice(&(20 + part.len() as u16).to_be_bytes());
+        packet[2..4].copy_from_slice(&(20 + payload.len() as u16).to_be_bytes());
         packet[5] = number;
-        packet[6..8].copy_from_slice(&(at as u16 / 8).to_be_bytes());
+        packet[6..8].copy_from_slice(&(offset as u16 / 8).to_be_bytes());
         packet[9] = UDP;
-        packet.extend_from_slice(part);
+        packet.extend_from_slice(payload);
         packet.extend_from_slice(&[0; 6]);
         packet
     }
 
     #[test]
-    fn fragments_are_put_together_in_whatever_order_they_come() {
+    fn reassembles_fragments_in_any_order() {
         let whole: Vec<u8> = (0..UDP_HEADER_BYTES + DATAGRAM_BYTES)
-            .map(|at| (at / 7) as u8)
+            .map(|offset| (offset / 7) as u8)
             .collect();
-        let mut fragments = Fragments::default();
-        let mut take = |number, from: usize, to: usize| {
-            fragments.take(&packet(number, from, &whole[from..to]))
+        let mut fragments = Reassembler::default();
+        let mut push = |number, from: usize, to: usize| {
+            fragments.push(&packet(number, from, &whole[from..to]))
         };
         let datagram = Some(Bytes::copy_from_slice(&whole[UDP_HEADER_BYTES..]));
-        assert_eq!(take(1, 0, whole.len()), datagram, "in one");
-        assert_eq!(take(2, 1480, 2960), None);
-        assert_eq!(take(3, 0, 1480), None, "of another one");
-        assert_eq!(take(2, 2960, whole.len()), None);
-        assert_eq!(take(2, 0, 1480), datagram);
-        assert_eq!(take(2, 0, 1480), None, "it is there once");
+        assert_eq!(push(1, 0, whole.len()), datagram, "in one");
+        assert_eq!(push(2, 1480, 2960), None);
+        assert_eq!(push(3, 0, 1480), None, "of another one");
+        assert_eq!(push(2, 2960, whole.len()), None);
+        assert_eq!(push(2, 0, 1480), datagram);
+        assert_eq!(push(2, 0, 1480), None, "it is there once");
     }
 
     #[test]
-    fn packets_that_cannot_be_are_passed_over() {
-        let mut fragments = Fragments::default();
-        for cut in [0, 10, 19, 21] {
+    fn ignores_malformed_packets() {
+        let mut fragments = Reassembler::default();
+        for length in [0, 10, 19, 21] {
             let packet = packet(1, 0, &[1; 40]);
-            assert_eq!(fragments.take(&packet[..cut]), None);
+            assert_eq!(fragments.push(&packet[..length]), None);
         }
-        assert_eq!(fragments.take(&packet(1, 60_000, &[1; 40])), None);
+        assert_eq!(fragments.push(&packet(1, 60_000, &[1; 40])), None);
         assert!(fragments.0.is_empty());
     }
 }

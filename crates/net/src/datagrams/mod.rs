@@ -15,8 +15,8 @@ use bytes::Bytes;
 use plurix_wire::{ClusterId, Digest, PAGE_BYTES, PageBytes, PageNumber, Rank};
 use sha2::{Digest as _, Sha256};
 
-pub use capture::Capture;
-pub use sockets::{Ear, Mouth};
+pub use capture::PacketCapture;
+pub use sockets::{PageReceiver, PageSender};
 
 const MAGIC: [u8; 4] = *b"PLXP";
 const HEADER_BYTES: usize = 34;
@@ -41,7 +41,7 @@ pub struct Recipient {
 
 /// A page that has come.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HeardPage {
+pub struct PageDatagram {
     /// Whom it is for.
     pub to: Recipient,
     /// Which page it is said to be.
@@ -62,7 +62,7 @@ fn encode(to: Recipient, page: PageNumber, bytes: &PageBytes, out: &mut Vec<u8>)
 }
 
 /// Reads a datagram; `None` if it is none of ours.
-fn decode(datagram: &Bytes) -> Option<HeardPage> {
+fn decode(datagram: &Bytes) -> Option<PageDatagram> {
     let header = datagram
         .first_chunk::<HEADER_BYTES>()
         .filter(|_| datagram.len() == DATAGRAM_BYTES)?;
@@ -71,7 +71,7 @@ fn decode(datagram: &Bytes) -> Option<HeardPage> {
     let (team, rest) = rest.split_first_chunk()?;
     let (rank, rest) = rest.split_first_chunk()?;
     let page = rest.first_chunk()?;
-    (*magic == MAGIC).then(|| HeardPage {
+    (*magic == MAGIC).then(|| PageDatagram {
         to: Recipient {
             cluster: ClusterId(*cluster),
             team: u64::from_le_bytes(*team),
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_datagram_is_read_as_it_was_written_and_nothing_else_is_one() {
+    fn datagram_round_trips_and_malformed_ones_are_rejected() {
         let to = Recipient {
             cluster: ClusterId([7; 16]),
             team: 1 << 40,
@@ -98,11 +98,11 @@ mod tests {
         encode(to, page, &bytes, &mut datagram);
         let read = decode(&Bytes::from(datagram.clone()));
         let bytes = Bytes::copy_from_slice(&bytes);
-        assert_eq!(read, Some(HeardPage { to, page, bytes }));
+        assert_eq!(read, Some(PageDatagram { to, page, bytes }));
         let short = Bytes::copy_from_slice(&datagram[..datagram.len() - 1]);
         datagram[0] = 0;
-        for wrong in [short, datagram.into(), Bytes::new()] {
-            assert_eq!(decode(&wrong), None);
+        for malformed in [short, datagram.into(), Bytes::new()] {
+            assert_eq!(decode(&malformed), None);
         }
     }
 }

@@ -10,27 +10,27 @@ use rustix::net::netdevice::name_to_index;
 use rustix::net::sockopt::{set_socket_recv_buffer_size, set_socket_recv_buffer_size_force};
 use socket2::{Domain, InterfaceIndexOrAddress, Protocol, Socket, Type};
 
-use super::{DATAGRAM_BYTES, HeardPage, Recipient, decode, encode};
+use super::{DATAGRAM_BYTES, PageDatagram, Recipient, decode, encode};
 
 /// What may wait to be sent or heard, if the system allows: some hundreds of pages.
 const BUFFER_BYTES: usize = 8 << 20;
 /// An interface that takes nothing for so long is not waited for.
-const FULL_MAX: Duration = Duration::from_millis(5);
+const SEND_TIMEOUT: Duration = Duration::from_millis(5);
 
 /// Sends pages.
 #[derive(Debug)]
-pub struct Mouth {
+pub struct PageSender {
     socket: Socket,
     datagram: Vec<u8>,
 }
 
-impl Mouth {
+impl PageSender {
     /// Sends by the interface that has this address; what is sent to a group reaches this machine as well.
-    pub fn at(host: Ipv4Addr) -> io::Result<Self> {
+    pub fn new(host: Ipv4Addr) -> io::Result<Self> {
         let socket = udp()?;
         socket.set_multicast_if_v4(&host)?;
         socket.set_send_buffer_size(BUFFER_BYTES)?;
-        socket.set_write_timeout(Some(FULL_MAX))?;
+        socket.set_write_timeout(Some(SEND_TIMEOUT))?;
         Ok(Self {
             socket,
             datagram: Vec::with_capacity(DATAGRAM_BYTES),
@@ -49,20 +49,20 @@ impl Mouth {
         encode(to, page, bytes, &mut self.datagram);
         let _ = self
             .socket
-            .send_to(&self.datagram, &of_system(address).into());
+            .send_to(&self.datagram, &to_socket_addr(address).into());
     }
 }
 
 /// Hears pages.
 #[derive(Debug)]
-pub struct Ear {
+pub struct PageReceiver {
     socket: Socket,
 }
 
-impl Ear {
+impl PageReceiver {
     /// Hears what is sent to a group, by whatever interface.
-    pub fn of_group(group: UdpAddress) -> io::Result<Self> {
-        let (socket, group) = (udp()?, of_system(group));
+    pub fn join_group(group: UdpAddress) -> io::Result<Self> {
+        let (socket, group) = (udp()?, to_socket_addr(group));
         socket.set_reuse_address(true)?;
         socket.bind(&group.into())?;
         let mut joined = Err(io::ErrorKind::AddrNotAvailable.into());
@@ -74,18 +74,18 @@ impl Ear {
             }
         }
         joined?;
-        Self::of(socket)
+        Self::from_socket(socket)
     }
 
     /// Hears what is sent to this address of the machine, at a port of its own.
-    pub fn at(host: Ipv4Addr) -> io::Result<Self> {
+    pub fn bind(host: Ipv4Addr) -> io::Result<Self> {
         let socket = udp()?;
         socket.bind(&SocketAddrV4::new(host, 0).into())?;
-        Self::of(socket)
+        Self::from_socket(socket)
     }
 
-    fn of(socket: Socket) -> io::Result<Self> {
-        widen(&socket)?;
+    fn from_socket(socket: Socket) -> io::Result<Self> {
+        enlarge_receive_buffer(&socket)?;
         Ok(Self { socket })
     }
 
@@ -101,16 +101,16 @@ impl Ear {
     }
 
     /// Waits for pages for so long, and no longer; not at all if `None`.
-    pub fn set_patience(&self, patience: Option<Duration>) -> io::Result<()> {
-        self.socket.set_nonblocking(patience.is_none())?;
-        self.socket.set_read_timeout(patience)
+    pub fn set_read_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
+        self.socket.set_nonblocking(timeout.is_none())?;
+        self.socket.set_read_timeout(timeout)
     }
 
     /// The next datagram; `None` if it is no page.
     ///
     /// # Errors
     /// [`io::ErrorKind::WouldBlock`] if there is none.
-    pub fn hear(&mut self) -> io::Result<Option<HeardPage>> {
+    pub fn receive(&mut self) -> io::Result<Option<PageDatagram>> {
         // A byte more, so that a datagram that is too long is not taken for one of ours.
         let mut datagram = vec![0; DATAGRAM_BYTES + 1];
         let length = self.socket.read(&mut datagram)?;
@@ -119,7 +119,7 @@ impl Ear {
     }
 }
 
-fn of_system(address: UdpAddress) -> SocketAddrV4 {
+fn to_socket_addr(address: UdpAddress) -> SocketAddrV4 {
     SocketAddrV4::new(address.host.into(), address.port)
 }
 
@@ -128,7 +128,7 @@ fn udp() -> io::Result<Socket> {
 }
 
 /// Lets as much wait in a socket as the system allows.
-pub(super) fn widen(socket: &Socket) -> io::Result<()> {
+pub(super) fn enlarge_receive_buffer(socket: &Socket) -> io::Result<()> {
     // Only root may have more than `net.core.rmem_max`.
     set_socket_recv_buffer_size_force(socket, BUFFER_BYTES)
         .or_else(|_| set_socket_recv_buffer_size(socket, BUFFER_BYTES))?;
@@ -144,12 +144,12 @@ pub(super) fn interfaces() -> io::Result<Vec<(String, u32)>> {
         .lines()
         .skip(2)
         .filter_map(|line| line.split_once(':'));
-    let numbered = names.filter_map(|(name, _)| {
+    let indexed = names.filter_map(|(name, _)| {
         let name = name.trim();
         let index = name_to_index(&socket, name).ok()?;
         Some((name.to_owned(), index))
     });
-    Ok(numbered.collect())
+    Ok(indexed.collect())
 }
 
 #[cfg(test)]
@@ -159,28 +159,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_sent_to_a_group_is_heard_by_all_who_belong_to_it() {
+    fn multicast_reaches_all_group_members() {
         let group = UdpAddress {
             host: [239, 255, 80, 88],
             port: 17_981,
         };
-        let ears = [0; 2].map(|_| Ear::of_group(group).expect("groups can be joined"));
-        let alone = Ear::at(Ipv4Addr::LOCALHOST).expect("there is a port");
-        let mut mouth = Mouth::at(Ipv4Addr::LOCALHOST).expect("there is a port");
+        let receivers =
+            [0; 2].map(|_| PageReceiver::join_group(group).expect("groups can be joined"));
+        let unicast = PageReceiver::bind(Ipv4Addr::LOCALHOST).expect("there is a port");
+        let mut sender = PageSender::new(Ipv4Addr::LOCALHOST).expect("there is a port");
         let to = Recipient {
             cluster: ClusterId([7; 16]),
             team: u64::from(std::process::id()),
             rank: Rank(1),
         };
         let (page, bytes) = (PageNumber(4), [3; PAGE_BYTES]);
-        mouth.send(group, to, page, &bytes);
-        mouth.send(alone.address().expect("it is bound"), to, page, &bytes);
-        for mut ear in ears.into_iter().chain([alone]) {
-            ear.set_patience(Some(Duration::from_secs(10)))
+        sender.send(group, to, page, &bytes);
+        sender.send(unicast.address().expect("it is bound"), to, page, &bytes);
+        for mut receiver in receivers.into_iter().chain([unicast]) {
+            receiver
+                .set_read_timeout(Some(Duration::from_secs(10)))
                 .expect("a timeout");
-            let heard = ear.hear().expect("it was sent").expect("it is a page");
-            assert_eq!((heard.to, heard.page), (to, page));
-            assert_eq!(heard.bytes[..], bytes);
+            let received = receiver
+                .receive()
+                .expect("it was sent")
+                .expect("it is a page");
+            assert_eq!((received.to, received.page), (to, page));
+            assert_eq!(received.bytes[..], bytes);
         }
     }
 }

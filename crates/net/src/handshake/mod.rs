@@ -1,7 +1,7 @@
 //! Both sides of the handshake of [`plurix_wire::handshake`]: who speaks here, which cluster, and
 //! does the other side know the secret.
 
-mod standing;
+mod server_role;
 
 use std::io;
 use std::net::{TcpStream, ToSocketAddrs};
@@ -11,21 +11,21 @@ use std::time::{Duration, Instant};
 use plurix_memory::Rings;
 use plurix_wire::ClusterId;
 use plurix_wire::frame::{FRAME_BYTES_MAX, HANDSHAKE_BYTES_MAX};
-pub use plurix_wire::handshake::Caller;
+pub use plurix_wire::handshake::ClientKind;
 use plurix_wire::handshake::{
     ClientHello, ClientProof, Greeting, MAGIC, Nonce, Proof, Rejection, ServerFrame, VERSION,
 };
 
-use super::FOREVER;
+use super::MAX_TIMEOUT;
 use super::address::Address;
 use super::connection::{Connection, NetError};
 use super::credentials::Credentials;
-use super::route::Route;
-use super::secret::{Shared, Side};
+use super::leader_discovery::LeaderLocator;
+use super::secret::{ProofContext, Side};
 use super::tls::{Session, TlsError};
 use super::transport::Stream;
 use super::unix;
-pub use standing::Standing;
+pub use server_role::ServerRole;
 
 /// Why a page server could not be joined.
 #[derive(Debug, thiserror::Error)]
@@ -41,7 +41,7 @@ pub enum ConnectError {
     },
     /// The connection broke during the handshake.
     #[error("the handshake with {address} failed: {source}")]
-    Broken {
+    HandshakeFailed {
         /// The address tried.
         address: Address,
         /// What happened.
@@ -63,21 +63,21 @@ pub enum ConnectError {
     KeysNeeded(Address),
     /// The peer did not finish the handshake in time.
     #[error("{0} does not answer; check that its host is up and that it is a page server")]
-    Silent(Address),
+    TimedOut(Address),
     /// One side rejects the other.
-    #[error("{address}: {why}")]
+    #[error("{address}: {reason}")]
     Rejected {
         /// The address tried.
         address: Address,
         /// Why.
-        why: Rejection,
+        reason: Rejection,
     },
     /// It is one of several page servers, and does not lead.
     #[error("{address} is a follower, and {}", leader.as_ref().map_or_else(
         || "no leader is elected".to_owned(),
         |leader| format!("this machine cannot reach its leader {leader}"),
     ))]
-    Elsewhere {
+    NotLeader {
         /// The address tried.
         address: Address,
         /// Who leads, as far as it knows.
@@ -90,7 +90,7 @@ pub enum ConnectError {
 impl ConnectError {
     /// Whether trying again later may help.
     #[must_use]
-    pub fn is_passing(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         !matches!(
             self,
             Self::Rejected { .. } | Self::Tls { .. } | Self::KeysNeeded(_)
@@ -100,14 +100,14 @@ impl ConnectError {
     /// Whether somebody on the way could have caused it. So it is no reason to give a session up that has
     /// been: the true peer may answer the next time.
     pub fn may_be_forged(&self) -> bool {
-        let unproven = [
-            Rejection::NoKeys,
-            Rejection::KeysNeeded,
+        let unauthenticated = [
+            Rejection::TlsUnavailable,
+            Rejection::TlsRequired,
             Rejection::NotPlurix,
         ];
         match self {
             Self::Tls { .. } => true,
-            Self::Rejected { why, .. } => unproven.contains(why),
+            Self::Rejected { reason, .. } => unauthenticated.contains(reason),
             _ => false,
         }
     }
@@ -121,11 +121,11 @@ pub struct Client<'a> {
     /// The only cluster that will do.
     pub cluster: Option<ClusterId>,
     /// On one host, what is said goes through shared memory, if that can be had.
-    pub shares_memory: bool,
+    pub shm_transport: bool,
     /// The time for all of it.
     pub timeout: Duration,
     /// It only reads, and has a snapshot from any of several page servers.
-    pub reads_only: bool,
+    pub read_only: bool,
 }
 
 /// Who is at the other end of a new connection.
@@ -144,17 +144,17 @@ pub fn connect(
     address: &Address,
     client: &Client<'_>,
 ) -> Result<(Connection, ClusterId), ConnectError> {
-    Route::new(address).connect(client)
+    LeaderLocator::new(address).connect(client)
 }
 
 /// Connects to the process at `address`, and to no other, as a `caller`.
 pub fn connect_to(
     address: &Address,
     client: &Client<'_>,
-    caller: Caller,
+    caller: ClientKind,
 ) -> Result<Connected, ConnectError> {
-    let deadline = Instant::now() + client.timeout.min(FOREVER);
-    shake(open(address, client)?, address, client, caller, deadline)
+    let deadline = Instant::now() + client.timeout.min(MAX_TIMEOUT);
+    client_handshake(open(address, client)?, address, client, caller, deadline)
 }
 
 fn open(address: &Address, client: &Client<'_>) -> Result<Connection, ConnectError> {
@@ -170,131 +170,135 @@ fn open(address: &Address, client: &Client<'_>) -> Result<Connection, ConnectErr
         }
         Address::Tcp(text) => text,
         Address::Any(_) => {
-            let why = "it names several places";
+            let reason = "it names several places";
             return Err(unreachable(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                why,
+                reason,
             )));
         }
     };
     let credentials = client.credentials;
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     for socket in text.to_socket_addrs().map_err(unreachable)? {
-        if let Some(stream) = unix::connect_beside(socket, client.timeout) {
+        if let Some(stream) = unix::connect_alias(socket, client.timeout) {
             return over_unix(stream);
         }
-        if credentials.keys.is_none() && !credentials.allow_plain(socket.ip()) {
+        if credentials.keys.is_none() && !credentials.allows_plaintext(socket.ip()) {
             return Err(ConnectError::KeysNeeded(address.clone()));
         }
         match TcpStream::connect_timeout(&socket, client.timeout) {
             Ok(stream) => {
                 let connection = Connection::new(Stream::Tcp(stream), HANDSHAKE_BYTES_MAX);
-                return protect(connection.map_err(unreachable)?, address, credentials);
+                return start_tls_if_configured(
+                    connection.map_err(unreachable)?,
+                    address,
+                    credentials,
+                );
             }
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(unreachable(last))
+    Err(unreachable(last_error))
 }
 
 /// Begins TLS, if there are keys.
-fn protect(
+fn start_tls_if_configured(
     mut connection: Connection,
     address: &Address,
     credentials: &Credentials,
 ) -> Result<Connection, ConnectError> {
     if let Some(keys) = &credentials.keys {
         let session = Session::client(keys, address.host()).map_err(NetError::from);
-        let begun = session.and_then(|session| connection.protect(session));
-        begun.map_err(|source| ConnectError::broken(address, source))?;
+        let started = session.and_then(|session| connection.start_tls(session));
+        started.map_err(|source| ConnectError::from_net_error(address, source))?;
     }
     Ok(connection)
 }
 
 impl ConnectError {
-    fn broken(address: &Address, source: NetError) -> Self {
+    fn from_net_error(address: &Address, source: NetError) -> Self {
         let address = address.clone();
         match source {
             NetError::Tls(source) => Self::Tls { address, source },
-            source => Self::Broken { address, source },
+            source => Self::HandshakeFailed { address, source },
         }
     }
 }
 
-fn shake(
+fn client_handshake(
     mut connection: Connection,
     address: &Address,
     client: &Client<'_>,
-    caller: Caller,
+    caller: ClientKind,
     deadline: Instant,
 ) -> Result<Connected, ConnectError> {
     let Client {
         credentials,
         cluster,
-        shares_memory,
+        shm_transport,
         ..
     } = *client;
-    let broken = |source| ConnectError::broken(address, source);
-    let rejected = |why| ConnectError::Rejected {
+    let handshake_error = |source| ConnectError::from_net_error(address, source);
+    let rejected = |reason| ConnectError::Rejected {
         address: address.clone(),
-        why,
+        reason,
     };
-    let ours = nonce().map_err(|error| broken(error.into()))?;
+    let client_nonce = random_nonce().map_err(|error| handshake_error(error.into()))?;
     let hello = ClientHello {
         magic: MAGIC,
         version: VERSION,
-        nonce: ours,
+        nonce: client_nonce,
         cluster,
     };
-    connection.queue(&hello).map_err(broken)?;
-    let (hello, _) = answer(&mut connection, address, deadline)?;
-    let (found, theirs, proof) = greeting(hello).map_err(rejected)?;
-    let channel = connection.channel().map_err(broken)?;
-    let shared = Shared {
-        client: &ours,
-        server: &theirs,
-        cluster: found,
-        channel: &channel,
+    connection.queue(&hello).map_err(handshake_error)?;
+    let (hello, _) = await_reply(&mut connection, address, deadline)?;
+    let (server_cluster, server_nonce, proof) = parse_server_hello(hello).map_err(rejected)?;
+    let channel_binding = connection.channel_binding().map_err(handshake_error)?;
+    let context = ProofContext {
+        client: &client_nonce,
+        server: &server_nonce,
+        cluster: server_cluster,
+        channel_binding: &channel_binding,
     };
     let secret = credentials.secret.as_ref();
     if let Some(secret) = secret {
-        let proven = proof.is_some_and(|proof| secret.verify(Side::Server, shared, &proof));
+        let proven = proof.is_some_and(|proof| secret.verify(Side::Server, context, &proof));
         if !proven {
-            return Err(rejected(Rejection::Secret));
+            return Err(rejected(Rejection::BadSecret));
         }
     }
-    let proof = secret.map(|secret| secret.proof(Side::Client, shared));
+    let proof = secret.map(|secret| secret.proof(Side::Client, context));
     let proof = ClientProof {
         proof,
-        shares_memory,
-        caller,
+        shares_memory: shm_transport,
+        kind: caller,
     };
-    connection.queue(&proof).map_err(broken)?;
-    let (verdict, passed) = answer(&mut connection, address, deadline)?;
-    match (verdict, passed) {
+    connection.queue(&proof).map_err(handshake_error)?;
+    let (verdict, fd) = await_reply(&mut connection, address, deadline)?;
+    match (verdict, fd) {
         (
             ServerFrame::Accepted {
-                shares_memory,
+                shares_memory: uses_shm,
                 servers,
             },
-            passed,
-        ) if shares_memory == passed.is_some() => {
-            if let Some(memory) = passed {
-                connection.take_over(&memory).map_err(broken)?;
+            fd,
+        ) if uses_shm == fd.is_some() => {
+            if let Some(memory) = fd {
+                connection.attach_shm(&memory).map_err(handshake_error)?;
             }
-            connection.set_frame_max(FRAME_BYTES_MAX);
+            connection.set_max_frame_bytes(FRAME_BYTES_MAX);
             Ok(Connected {
                 connection,
-                cluster: found,
-                servers: addresses(&servers),
+                cluster: server_cluster,
+                servers: parse_addresses(&servers),
             })
         }
-        (ServerFrame::Elsewhere { leader, servers }, _) => Err(ConnectError::Elsewhere {
+        (ServerFrame::Redirect { leader, servers }, _) => Err(ConnectError::NotLeader {
             address: address.clone(),
             leader: leader.and_then(|leader| leader.parse().ok()),
-            servers: addresses(&servers),
+            servers: parse_addresses(&servers),
         }),
-        (ServerFrame::Rejected(why), _) => Err(rejected(why)),
+        (ServerFrame::Rejected(reason), _) => Err(rejected(reason)),
         (ServerFrame::Accepted { .. } | ServerFrame::Hello { .. }, _) => {
             Err(rejected(Rejection::NotPlurix))
         }
@@ -302,18 +306,18 @@ fn shake(
 }
 
 /// Those of the texts that are addresses.
-fn addresses(texts: &[String]) -> Vec<Address> {
+fn parse_addresses(texts: &[String]) -> Vec<Address> {
     texts.iter().filter_map(|text| text.parse().ok()).collect()
 }
 
 /// The server's cluster, nonce and proof, if it speaks this version.
-fn greeting(hello: ServerFrame) -> Result<(ClusterId, Nonce, Option<Proof>), Rejection> {
+fn parse_server_hello(hello: ServerFrame) -> Result<(ClusterId, Nonce, Option<Proof>), Rejection> {
     match hello {
-        ServerFrame::Rejected(why) => Err(why),
-        ServerFrame::Accepted { .. } | ServerFrame::Elsewhere { .. } => Err(Rejection::NotPlurix),
+        ServerFrame::Rejected(reason) => Err(reason),
+        ServerFrame::Accepted { .. } | ServerFrame::Redirect { .. } => Err(Rejection::NotPlurix),
         ServerFrame::Hello { version, .. } if version != VERSION => Err(Rejection::Version {
-            ours: version,
-            theirs: VERSION,
+            expected: version,
+            offered: VERSION,
         }),
         ServerFrame::Hello {
             cluster,
@@ -325,28 +329,28 @@ fn greeting(hello: ServerFrame) -> Result<(ClusterId, Nonce, Option<Proof>), Rej
 }
 
 /// Sends what is queued and waits for the server's next frame, and what is passed with it.
-fn answer(
+fn await_reply(
     connection: &mut Connection,
     address: &Address,
     deadline: Instant,
 ) -> Result<(ServerFrame, Option<OwnedFd>), ConnectError> {
-    let broken = |source| ConnectError::broken(address, source);
+    let handshake_error = |source| ConnectError::from_net_error(address, source);
     let mut memory = None;
     loop {
         // Who has sent a last word takes no more; what it said tells more than that.
         let flushed = connection.flush();
-        let received = connection.receive_passed().map(|(_, passed)| {
-            memory = passed.or(memory.take());
+        let received = connection.receive_with_fd().map(|(_, fd)| {
+            memory = fd.or(memory.take());
         });
         if let Err(NetError::Tls(source)) = received {
             // Lets the peer know.
             let _ = connection.flush();
-            return Err(match connection.plain_answer() {
-                Some(ServerFrame::Rejected(why)) => ConnectError::Rejected {
+            return Err(match connection.plaintext_reply() {
+                Some(ServerFrame::Rejected(reason)) => ConnectError::Rejected {
                     address: address.clone(),
-                    why,
+                    reason,
                 },
-                _ => broken(source.into()),
+                _ => handshake_error(source.into()),
             });
         }
         match connection.next() {
@@ -356,18 +360,18 @@ fn answer(
             Err(NetError::Wire(_)) => {
                 return Err(ConnectError::Rejected {
                     address: address.clone(),
-                    why: Rejection::NotPlurix,
+                    reason: Rejection::NotPlurix,
                 });
             }
-            Err(error) => return Err(broken(error)),
+            Err(error) => return Err(handshake_error(error)),
         }
-        received.map_err(broken)?;
-        flushed.map_err(broken)?;
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return Err(ConnectError::Silent(address.clone()));
+        received.map_err(handshake_error)?;
+        flushed.map_err(handshake_error)?;
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
+            return Err(ConnectError::TimedOut(address.clone()));
         }
-        connection.wait(left).map_err(broken)?;
+        connection.wait(remaining).map_err(handshake_error)?;
     }
 }
 
@@ -376,22 +380,22 @@ fn answer(
 pub struct ServerHandshake {
     cluster: ClusterId,
     credentials: Credentials,
-    standing: Standing,
-    caller: Caller,
+    role: ServerRole,
+    caller: ClientKind,
     state: ServerState,
 }
 
 #[derive(Debug)]
 enum ServerState {
     New,
-    AwaitsHello {
+    AwaitingHello {
         /// The peer has left out TLS.
-        is_bare: bool,
+        lacks_tls: bool,
     },
-    AwaitsProof {
+    AwaitingProof {
         client: Nonce,
         server: Nonce,
-        channel: Vec<u8>,
+        channel_binding: Vec<u8>,
     },
 }
 
@@ -405,7 +409,7 @@ pub enum Progress {
     /// It must be closed, once the reason is sent.
     Rejected(Rejection),
     /// The same, for the peer looks for whoever leads.
-    Elsewhere,
+    Redirected,
 }
 
 impl ServerHandshake {
@@ -415,54 +419,58 @@ impl ServerHandshake {
         Self {
             cluster,
             credentials,
-            standing: Standing::default(),
-            caller: Caller::Station,
+            role: ServerRole::default(),
+            caller: ClientKind::Station,
             state: ServerState::New,
         }
     }
 
     /// One of several page servers.
     #[must_use]
-    pub fn standing(mut self, standing: Standing) -> Self {
-        self.standing = standing;
+    pub fn role(mut self, role: ServerRole) -> Self {
+        self.role = role;
         self
     }
 
     /// What has connected, once it is accepted.
     #[must_use]
-    pub fn caller(&self) -> Caller {
+    pub fn caller(&self) -> ClientKind {
         self.caller
     }
 
     /// Goes on with what the connection has received, and queues the answer.
     pub fn advance(&mut self, connection: &mut Connection) -> Result<Progress, NetError> {
         loop {
-            let answer = match &self.state {
-                ServerState::New => match self.begin(connection)? {
+            let reply = match &self.state {
+                ServerState::New => match self.detect_tls(connection)? {
                     Some(None) => continue,
-                    Some(Some(why)) => ServerFrame::Rejected(why),
+                    Some(Some(reason)) => ServerFrame::Rejected(reason),
                     None => return Ok(Progress::Waiting),
                 },
-                ServerState::AwaitsHello { is_bare } => {
-                    match connection.next_by(Greeting::decode) {
+                ServerState::AwaitingHello { lacks_tls } => {
+                    match connection.next_with(Greeting::decode) {
                         Ok(None) => return Ok(Progress::Waiting),
-                        Ok(Some(Greeting::Hello(_))) if *is_bare => {
-                            ServerFrame::Rejected(Rejection::KeysNeeded)
+                        Ok(Some(Greeting::Hello(_))) if *lacks_tls => {
+                            ServerFrame::Rejected(Rejection::TlsRequired)
                         }
-                        Ok(Some(greeting)) => self.greet(&greeting, connection.channel()?)?,
+                        Ok(Some(greeting)) => {
+                            self.handle_hello(&greeting, connection.channel_binding()?)?
+                        }
                         Err(NetError::Wire(_)) => ServerFrame::Rejected(Rejection::NotPlurix),
                         Err(error) => return Err(error),
                     }
                 }
-                ServerState::AwaitsProof { .. } => {
+                ServerState::AwaitingProof { .. } => {
                     let Some(proof) = connection.next::<ClientProof>()? else {
                         return Ok(Progress::Waiting);
                     };
-                    self.caller = proof.caller;
-                    let servers = self.standing.servers.clone();
-                    match self.standing.elsewhere_for(proof.caller, self.cluster) {
-                        _ if !self.believes(&proof) => ServerFrame::Rejected(Rejection::Secret),
-                        Some(leader) => ServerFrame::Elsewhere { leader, servers },
+                    self.caller = proof.kind;
+                    let servers = self.role.servers.clone();
+                    match self.role.redirect_for(proof.kind, self.cluster) {
+                        _ if !self.verify_proof(&proof) => {
+                            ServerFrame::Rejected(Rejection::BadSecret)
+                        }
+                        Some(leader) => ServerFrame::Redirect { leader, servers },
                         _ => {
                             accept(connection, proof.shares_memory, servers)?;
                             return Ok(Progress::Accepted);
@@ -470,10 +478,10 @@ impl ServerHandshake {
                     }
                 }
             };
-            connection.queue(&answer)?;
-            match answer {
-                ServerFrame::Rejected(why) => return Ok(Progress::Rejected(why)),
-                ServerFrame::Elsewhere { .. } => return Ok(Progress::Elsewhere),
+            connection.queue(&reply)?;
+            match reply {
+                ServerFrame::Rejected(reason) => return Ok(Progress::Rejected(reason)),
+                ServerFrame::Redirect { .. } => return Ok(Progress::Redirected),
                 _ => {}
             }
         }
@@ -481,54 +489,58 @@ impl ServerHandshake {
 
     /// Looks whether the peer begins with TLS, and whether it should; returns why not to go on, if it is
     /// known.
-    fn begin(
+    fn detect_tls(
         &mut self,
         connection: &mut Connection,
     ) -> Result<Option<Option<Rejection>>, NetError> {
-        let Some(begins_tls) = connection.begins_tls() else {
+        let Some(starts_tls) = connection.peer_starts_tls() else {
             return Ok(None);
         };
         let keys = self.credentials.keys.as_ref();
         // Nobody is between the ends of a Unix socket.
-        let keys = keys.filter(|_| !connection.end_proves_death());
-        let is_bare = keys.is_some() && !begins_tls;
-        self.state = ServerState::AwaitsHello { is_bare };
+        let keys = keys.filter(|_| !connection.is_local());
+        let lacks_tls = keys.is_some() && !starts_tls;
+        self.state = ServerState::AwaitingHello { lacks_tls };
         match keys {
-            None if begins_tls => return Ok(Some(Some(Rejection::NoKeys))),
-            Some(keys) if begins_tls => connection.protect(Session::server(keys)?)?,
+            None if starts_tls => return Ok(Some(Some(Rejection::TlsUnavailable))),
+            Some(keys) if starts_tls => connection.start_tls(Session::server(keys)?)?,
             _ => {}
         }
         Ok(Some(None))
     }
 
-    fn greet(&mut self, greeting: &Greeting, channel: Vec<u8>) -> io::Result<ServerFrame> {
+    fn handle_hello(
+        &mut self,
+        greeting: &Greeting,
+        channel_binding: Vec<u8>,
+    ) -> io::Result<ServerFrame> {
         let hello = match greeting {
             Greeting::Hello(hello) => hello,
-            Greeting::OtherVersion(theirs) => {
+            Greeting::OtherVersion(client_version) => {
                 return Ok(ServerFrame::Rejected(Rejection::Version {
-                    ours: VERSION,
-                    theirs: *theirs,
+                    expected: VERSION,
+                    offered: *client_version,
                 }));
             }
-            Greeting::Foreign => return Ok(ServerFrame::Rejected(Rejection::NotPlurix)),
+            Greeting::UnknownProtocol => return Ok(ServerFrame::Rejected(Rejection::NotPlurix)),
         };
-        let is_founded = self.cluster != ClusterId::default();
-        if is_founded && hello.cluster.is_some_and(|cluster| cluster != self.cluster) {
+        let has_cluster_id = self.cluster != ClusterId::default();
+        if has_cluster_id && hello.cluster.is_some_and(|cluster| cluster != self.cluster) {
             return Ok(ServerFrame::Rejected(Rejection::WrongCluster(self.cluster)));
         }
-        let (client, server, cluster) = (hello.nonce, nonce()?, self.cluster);
-        let shared = Shared {
+        let (client, server, cluster) = (hello.nonce, random_nonce()?, self.cluster);
+        let context = ProofContext {
             client: &client,
             server: &server,
             cluster,
-            channel: &channel,
+            channel_binding: &channel_binding,
         };
         let secret = self.credentials.secret.as_ref();
-        let proof = secret.map(|secret| secret.proof(Side::Server, shared));
-        self.state = ServerState::AwaitsProof {
+        let proof = secret.map(|secret| secret.proof(Side::Server, context));
+        self.state = ServerState::AwaitingProof {
             client,
             server,
-            channel,
+            channel_binding,
         };
         Ok(ServerFrame::Hello {
             version: VERSION,
@@ -538,24 +550,25 @@ impl ServerHandshake {
         })
     }
 
-    fn believes(&self, told: &ClientProof) -> bool {
-        let ServerState::AwaitsProof {
+    fn verify_proof(&self, message: &ClientProof) -> bool {
+        let ServerState::AwaitingProof {
             client,
             server,
-            channel,
+            channel_binding,
         } = &self.state
         else {
             return false;
         };
-        let shared = Shared {
+        let context = ProofContext {
             client,
             server,
             cluster: self.cluster,
-            channel,
+            channel_binding,
         };
         self.credentials.secret.as_ref().is_none_or(|secret| {
-            told.proof
-                .is_some_and(|proof| secret.verify(Side::Client, shared, &proof))
+            message
+                .proof
+                .is_some_and(|proof| secret.verify(Side::Client, context, &proof))
         })
     }
 }
@@ -563,11 +576,11 @@ impl ServerHandshake {
 /// Opens the connection, with shared memory if the client wishes that and the system has some.
 fn accept(
     connection: &mut Connection,
-    shares_memory: bool,
+    wants_shm: bool,
     servers: Vec<String>,
 ) -> Result<(), NetError> {
-    let memory = if shares_memory && connection.end_proves_death() {
-        Rings::host().ok()
+    let memory = if wants_shm && connection.is_local() {
+        Rings::create().ok()
     } else {
         None
     };
@@ -576,13 +589,13 @@ fn accept(
         servers,
     })?;
     if let Some((rings, descriptor)) = memory {
-        connection.hand_over(rings, &descriptor)?;
+        connection.offer_shm(rings, &descriptor)?;
     }
-    connection.set_frame_max(FRAME_BYTES_MAX);
+    connection.set_max_frame_bytes(FRAME_BYTES_MAX);
     Ok(())
 }
 
-fn nonce() -> io::Result<Nonce> {
+fn random_nonce() -> io::Result<Nonce> {
     let mut nonce = Nonce::default();
     getrandom::fill(&mut nonce).map_err(io::Error::other)?;
     Ok(nonce)

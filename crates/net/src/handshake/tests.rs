@@ -4,7 +4,7 @@ use std::os::unix::net::UnixStream;
 
 use super::*;
 use crate::Secret;
-use crate::connection::tests::Anything;
+use crate::connection::tests::TestMessage;
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 
@@ -18,17 +18,17 @@ fn client(credentials: &Credentials, cluster: Option<ClusterId>) -> Client<'_> {
     Client {
         credentials,
         cluster,
-        shares_memory: true,
+        shm_transport: true,
         timeout: Duration::from_secs(10),
-        reads_only: false,
+        read_only: false,
     }
 }
 
 /// Shakes hands over a socket pair; returns what each side made of it, and the server's
 /// connection.
-fn shaken(
-    ours: Option<&str>,
-    theirs: Option<&str>,
+fn run_handshake(
+    server_secret: Option<&str>,
+    client_secret: Option<&str>,
     wanted: Option<ClusterId>,
 ) -> (
     Result<(Connection, ClusterId), ConnectError>,
@@ -39,41 +39,41 @@ fn shaken(
         let secret = text.map(|text| Secret::new(text).unwrap());
         Credentials::from(secret.as_ref())
     };
-    let (mut here, there) = pair();
-    let credentials = secret(theirs);
+    let (mut server_end, client_end) = pair();
+    let credentials = secret(client_secret);
     let client = std::thread::spawn(move || {
         let address = Address::Unix("pair".into());
         let client = client(&credentials, wanted);
         let deadline = Instant::now() + client.timeout;
-        let shaken = shake(there, &address, &client, Caller::Station, deadline);
-        shaken.map(|shaken| (shaken.connection, shaken.cluster))
+        let result = client_handshake(client_end, &address, &client, ClientKind::Station, deadline);
+        result.map(|connected| (connected.connection, connected.cluster))
     });
-    let mut server = ServerHandshake::new(CLUSTER, secret(ours));
+    let mut server = ServerHandshake::new(CLUSTER, secret(server_secret));
     let progress = loop {
-        here.wait(Duration::from_secs(10)).unwrap();
-        if here.receive().is_err() {
+        server_end.wait(Duration::from_secs(10)).unwrap();
+        if server_end.receive().is_err() {
             break Progress::Waiting;
         }
-        let progress = server.advance(&mut here).unwrap();
-        here.flush().unwrap();
+        let progress = server.advance(&mut server_end).unwrap();
+        server_end.flush().unwrap();
         if progress != Progress::Waiting {
             break progress;
         }
     };
-    (client.join().unwrap(), progress, here)
+    (client.join().unwrap(), progress, server_end)
 }
 
 fn handshake(
-    ours: Option<&str>,
-    theirs: Option<&str>,
+    server_secret: Option<&str>,
+    client_secret: Option<&str>,
     wanted: Option<ClusterId>,
 ) -> (Result<ClusterId, ConnectError>, Progress) {
-    let (client, progress, _) = shaken(ours, theirs, wanted);
+    let (client, progress, _) = run_handshake(server_secret, client_secret, wanted);
     (client.map(|(_, cluster)| cluster), progress)
 }
 
 const SECRET: &str = "a secret of good length";
-const OTHER: &str = "a different secret that is wrong";
+const WRONG_SECRET: &str = "a different secret that is wrong";
 
 #[test]
 fn equal_secrets_or_none_are_accepted() {
@@ -84,17 +84,17 @@ fn equal_secrets_or_none_are_accepted() {
 }
 
 #[test]
-fn on_one_host_both_sides_go_on_through_shared_memory() {
-    let (client, _, mut server) = shaken(None, None, None);
+fn local_connection_switches_to_shared_memory() {
+    let (client, _, mut server) = run_handshake(None, None, None);
     let (mut client, _) = client.unwrap();
-    assert!(client.shares_memory() && server.shares_memory());
-    client.queue(&Anything("there")).unwrap();
-    server.queue(&Anything("back")).unwrap();
+    assert!(client.uses_shm() && server.uses_shm());
+    client.queue(&TestMessage("there")).unwrap();
+    server.queue(&TestMessage("back")).unwrap();
     assert!(client.flush().unwrap() && server.flush().unwrap());
-    assert!(client.look().unwrap() && server.look().unwrap());
-    let heard = |connection: &mut Connection| connection.next::<Anything<String>>().unwrap();
-    assert_eq!(heard(&mut server), Some(Anything("there".to_owned())));
-    assert_eq!(heard(&mut client), Some(Anything("back".to_owned())));
+    assert!(client.poll_input().unwrap() && server.poll_input().unwrap());
+    let receive = |connection: &mut Connection| connection.next::<TestMessage<String>>().unwrap();
+    assert_eq!(receive(&mut server), Some(TestMessage("there".to_owned())));
+    assert_eq!(receive(&mut client), Some(TestMessage("back".to_owned())));
 }
 
 #[test]
@@ -103,21 +103,21 @@ fn a_client_without_the_secret_is_rejected() {
     assert!(matches!(
         client,
         Err(ConnectError::Rejected {
-            why: Rejection::Secret,
+            reason: Rejection::BadSecret,
             ..
         })
     ));
-    assert_eq!(server, Progress::Rejected(Rejection::Secret));
+    assert_eq!(server, Progress::Rejected(Rejection::BadSecret));
 }
 
 #[test]
-fn a_server_that_cannot_prove_itself_is_left() {
-    for ours in [None, Some(OTHER)] {
-        let (client, server) = handshake(ours, Some(SECRET), None);
+fn client_rejects_server_without_the_secret() {
+    for server_secret in [None, Some(WRONG_SECRET)] {
+        let (client, server) = handshake(server_secret, Some(SECRET), None);
         assert!(matches!(
             client,
             Err(ConnectError::Rejected {
-                why: Rejection::Secret,
+                reason: Rejection::BadSecret,
                 ..
             })
         ));
@@ -126,50 +126,54 @@ fn a_server_that_cannot_prove_itself_is_left() {
 }
 
 #[test]
-fn another_cluster_is_named() {
+fn wrong_cluster_rejection_names_the_server_cluster() {
     let (client, _) = handshake(None, None, Some(ClusterId([9; 16])));
-    let why = Rejection::WrongCluster(CLUSTER);
-    assert!(matches!(client, Err(ConnectError::Rejected { why: found, .. }) if found == why));
+    let reason = Rejection::WrongCluster(CLUSTER);
+    assert!(matches!(client, Err(ConnectError::Rejected { reason: found, .. }) if found == reason));
 }
 
 #[test]
-fn who_answers_in_another_language_is_no_page_server() {
-    let (mut here, there) = pair();
-    here.queue(&Anything("HTTP/1.1 400 Bad Request")).unwrap();
-    here.flush().unwrap();
+fn client_rejects_server_with_another_protocol() {
+    let (mut server_end, client_end) = pair();
+    server_end
+        .queue(&TestMessage("HTTP/1.1 400 Bad Request"))
+        .unwrap();
+    server_end.flush().unwrap();
     let address = Address::Unix("pair".into());
     let deadline = Instant::now() + Duration::from_secs(10);
-    let error = shake(
-        there,
+    let error = client_handshake(
+        client_end,
         &address,
         &client(&Credentials::default(), None),
-        Caller::Station,
+        ClientKind::Station,
         deadline,
     )
     .unwrap_err();
-    assert!(!error.is_passing());
-    let why = Rejection::NotPlurix;
-    assert!(matches!(error, ConnectError::Rejected { why: found, .. } if found == why));
+    assert!(!error.is_transient());
+    let reason = Rejection::NotPlurix;
+    assert!(matches!(error, ConnectError::Rejected { reason: found, .. } if found == reason));
 }
 
 #[test]
-fn strangers_and_other_versions_are_rejected() {
-    let version = |theirs| Rejection::Version {
-        ours: VERSION,
-        theirs,
+fn server_rejects_other_protocols_and_versions() {
+    let version = |client_version| Rejection::Version {
+        expected: VERSION,
+        offered: client_version,
     };
-    for (magic, theirs, more, expected) in [
+    for (magic, client_version, more, expected) in [
         (*b"HTTP/1.1", VERSION, "", Rejection::NotPlurix),
         (MAGIC, VERSION, "", Rejection::NotPlurix),
         (MAGIC, 99, "", version(99)),
         (MAGIC, 99, "fields of a later version", version(99)),
     ] {
-        let (mut here, mut there) = pair();
-        there.queue(&Anything((magic, theirs, more))).unwrap();
-        there.flush().unwrap();
-        here.receive().unwrap();
+        let (mut server_end, mut client_end) = pair();
+        client_end
+            .queue(&TestMessage((magic, client_version, more)))
+            .unwrap();
+        client_end.flush().unwrap();
+        server_end.receive().unwrap();
         let mut server = ServerHandshake::new(CLUSTER, Credentials::default());
-        let progress = server.advance(&mut here).unwrap();
+        let progress = server.advance(&mut server_end).unwrap();
         assert_eq!(progress, Progress::Rejected(expected));
     }
 }

@@ -9,7 +9,8 @@ use rcgen::{
 };
 
 use super::{
-    AUTHORITY, AUTHORITY_KEY, Certificate, DAY, KeysError, MACHINE, MACHINE_KEY, SECRET, files, now,
+    CA_CERT_FILE, CA_KEY_FILE, Certificate, KeysError, MACHINE_CERT_FILE, MACHINE_KEY_FILE,
+    SECONDS_PER_DAY, SECRET_FILE, files, unix_now,
 };
 
 /// Machines' clocks may differ by so much.
@@ -45,7 +46,7 @@ impl Authority {
     /// [`KeysError`]; then nothing was replaced, unless the disk failed.
     pub fn init(dir: &Path, days: u32, replace: bool) -> Result<Self, KeysError> {
         let key = KeyPair::generate()?;
-        let mut params = params(
+        let mut params = certificate_params(
             &format!("plurix authority {}", random_hex::<4>()?),
             days,
             u64::MAX,
@@ -53,35 +54,37 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let pem = params.self_signed(&key)?.pem();
-        files::make_dir(dir)?;
+        files::create_dir(dir)?;
         let secret = random_hex::<32>()? + "\n";
-        let own = [
-            (AUTHORITY_KEY, key.serialize_pem()),
-            (AUTHORITY, pem),
-            (SECRET, secret),
+        let contents = [
+            (CA_KEY_FILE, key.serialize_pem()),
+            (CA_CERT_FILE, pem),
+            (SECRET_FILE, secret),
         ];
-        let own = own.each_ref().map(|(name, text)| (*name, text.as_bytes()));
-        files::write_all(dir, &own, replace)?;
+        let contents = contents
+            .each_ref()
+            .map(|(name, text)| (*name, text.as_bytes()));
+        files::write_all(dir, &contents, replace)?;
         Self::open(dir)
     }
 
     /// Finds the authority that is in `dir`.
     pub fn open(dir: &Path) -> Result<Self, KeysError> {
-        let (path, key) = (dir.join(AUTHORITY), dir.join(AUTHORITY_KEY));
+        let (path, key) = (dir.join(CA_CERT_FILE), dir.join(CA_KEY_FILE));
         let pem = files::read(&path)?;
         let certificate = Certificate::from_file(&path)?;
-        files::check_hidden(&key)?;
+        files::check_permissions(&key)?;
         let text = String::from_utf8(files::read(&key)?);
-        let text = text.map_err(|why| KeysError::malformed(&key, why))?;
-        let pair = KeyPair::from_pem(&text).map_err(|why| KeysError::malformed(&key, why))?;
+        let text = text.map_err(|error| KeysError::malformed(&key, error))?;
+        let pair = KeyPair::from_pem(&text).map_err(|error| KeysError::malformed(&key, error))?;
         if !certificate.is_authority() {
             return Err(KeysError::malformed(
                 &path,
                 "it is not that of an authority",
             ));
         }
-        if certificate.ends() <= now() {
-            let days = (now() - certificate.ends()) / DAY;
+        if certificate.not_after() <= unix_now() {
+            let days = (unix_now() - certificate.not_after()) / SECONDS_PER_DAY;
             return Err(KeysError::Expired { path, days });
         }
         Ok(Self {
@@ -110,50 +113,55 @@ impl Authority {
         replace: bool,
     ) -> Result<Certificate, KeysError> {
         let key = KeyPair::generate()?;
-        let mut params = params(&machine.name, machine.days, self.certificate.ends())?;
+        let mut params =
+            certificate_params(&machine.name, machine.days, self.certificate.not_after())?;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         if !machine.hosts.is_empty() {
             let purpose = ExtendedKeyUsagePurpose::ServerAuth;
             params.extended_key_usages.push(purpose);
-            let hosts = machine.hosts.iter().map(|host| named(host));
+            let hosts = machine.hosts.iter().map(|host| subject_alt_name(host));
             params.subject_alt_names = hosts.collect::<Result<_, _>>()?;
         }
-        let issuer = Issuer::new(self.params()?, &self.key);
+        let issuer = Issuer::new(self.issuer_params()?, &self.key);
         let signed = params.signed_by(&key, &issuer)?;
-        files::make_dir(dir)?;
+        files::create_dir(dir)?;
         let (pem, key) = (signed.pem(), key.serialize_pem());
-        let secret = files::read(&self.dir.join(SECRET))?;
+        let secret = files::read(&self.dir.join(SECRET_FILE))?;
         let all: [(&str, &[u8]); 4] = [
-            (MACHINE_KEY, key.as_bytes()),
-            (MACHINE, pem.as_bytes()),
-            (AUTHORITY, &self.pem),
-            (SECRET, &secret),
+            (MACHINE_KEY_FILE, key.as_bytes()),
+            (MACHINE_CERT_FILE, pem.as_bytes()),
+            (CA_CERT_FILE, &self.pem),
+            (SECRET_FILE, &secret),
         ];
         files::write_all(dir, &all, replace)?;
-        Certificate::from_file(&dir.join(MACHINE))
+        Certificate::from_file(&dir.join(MACHINE_CERT_FILE))
     }
 
     /// What of the authority goes into the certificates that it signs.
-    fn params(&self) -> Result<CertificateParams, KeysError> {
+    fn issuer_params(&self) -> Result<CertificateParams, KeysError> {
         let mut params = CertificateParams::new(Vec::new())?;
-        params.distinguished_name = called(self.certificate.name());
+        params.distinguished_name = distinguished_name(self.certificate.name());
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         Ok(params)
     }
 }
 
-/// A certificate for `name` that is valid from now on, and not after `end`.
-fn params(name: &str, days: u32, end: u64) -> Result<CertificateParams, KeysError> {
+/// A certificate for `name` that is valid from now on, and not after `not_after`.
+fn certificate_params(
+    name: &str,
+    days: u32,
+    not_after: u64,
+) -> Result<CertificateParams, KeysError> {
     if name.is_empty() || name.len() > 64 || name.chars().any(char::is_control) {
-        return Err(KeysError::BadName(name.to_owned()));
+        return Err(KeysError::InvalidName(name.to_owned()));
     }
     let mut params = CertificateParams::new(Vec::new())?;
     let at = |seconds| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
-    params.not_before = at(now().saturating_sub(CLOCK_SKEW));
-    params.not_after = at(end.min(now() + u64::from(days) * DAY));
-    params.distinguished_name = called(name);
+    params.not_before = at(unix_now().saturating_sub(CLOCK_SKEW));
+    params.not_after = at(not_after.min(unix_now() + u64::from(days) * SECONDS_PER_DAY));
+    params.distinguished_name = distinguished_name(name);
     let mut serial = random::<16>()?;
     // A positive number of full length.
     serial[0] = serial[0] & 0x7f | 0x40;
@@ -161,14 +169,14 @@ fn params(name: &str, days: u32, end: u64) -> Result<CertificateParams, KeysErro
     Ok(params)
 }
 
-fn called(name: &str) -> DistinguishedName {
-    let mut called = DistinguishedName::new();
-    called.push(DnType::CommonName, name);
-    called
+fn distinguished_name(name: &str) -> DistinguishedName {
+    let mut subject = DistinguishedName::new();
+    subject.push(DnType::CommonName, name);
+    subject
 }
 
-fn named(host: &str) -> Result<SanType, KeysError> {
-    let bad = || KeysError::BadName(host.to_owned());
+fn subject_alt_name(host: &str) -> Result<SanType, KeysError> {
+    let bad = || KeysError::InvalidName(host.to_owned());
     if let Ok(address) = host.parse() {
         return Ok(SanType::IpAddress(address));
     }
@@ -182,7 +190,7 @@ fn named(host: &str) -> Result<SanType, KeysError> {
 
 fn random<const N: usize>() -> Result<[u8; N], KeysError> {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).map_err(|why| KeysError::Failed(why.to_string()))?;
+    getrandom::fill(&mut bytes).map_err(|error| KeysError::GenerationFailed(error.to_string()))?;
     Ok(bytes)
 }
 

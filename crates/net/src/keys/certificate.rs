@@ -12,9 +12,9 @@ const SEQUENCE: u8 = 0x30;
 const OID: u8 = 0x06;
 const BOOLEAN: u8 = 0x01;
 const INTEGER: u8 = 0x02;
-const OCTETS: u8 = 0x04;
+const OCTET_STRING: u8 = 0x04;
 const UTC_TIME: u8 = 0x17;
-const TIME: u8 = 0x18;
+const GENERALIZED_TIME: u8 = 0x18;
 /// Only in certificates that have one: the version, and the extensions.
 const VERSION: u8 = 0xa0;
 const EXTENSIONS: u8 = 0xa3;
@@ -33,8 +33,8 @@ pub struct Certificate {
     issuer: String,
     serial: String,
     hosts: Vec<String>,
-    begins: u64,
-    ends: u64,
+    not_before: u64,
+    not_after: u64,
     is_authority: bool,
 }
 
@@ -72,14 +72,14 @@ impl Certificate {
 
     /// Since when it is valid, in seconds since 1970.
     #[must_use]
-    pub fn begins(&self) -> u64 {
-        self.begins
+    pub fn not_before(&self) -> u64 {
+        self.not_before
     }
 
     /// Until when it is valid, in seconds since 1970.
     #[must_use]
-    pub fn ends(&self) -> u64 {
-        self.ends
+    pub fn not_after(&self) -> u64 {
+        self.not_after
     }
 
     /// Whether others may be signed with it.
@@ -90,52 +90,52 @@ impl Certificate {
 
     /// Reads the DER encoding; `None` if it is none.
     pub(super) fn from_der(bytes: &[u8]) -> Option<Self> {
-        let mut signed = Der(bytes).inside(SEQUENCE)?;
-        let mut fields = signed.inside(SEQUENCE)?;
-        if fields.tag() == Some(VERSION) {
-            fields.any()?;
+        let mut signed = Der(bytes).nested(SEQUENCE)?;
+        let mut fields = signed.nested(SEQUENCE)?;
+        if fields.peek_tag() == Some(VERSION) {
+            fields.read_any()?;
         }
-        let serial = fields.value(INTEGER)?;
-        fields.value(SEQUENCE)?;
-        let issuer = common_name(fields.inside(SEQUENCE)?)?;
-        let mut validity = fields.inside(SEQUENCE)?;
-        let (begins, ends) = (time(&mut validity)?, time(&mut validity)?);
+        let serial = fields.read_value(INTEGER)?;
+        fields.read_value(SEQUENCE)?;
+        let issuer = common_name(fields.nested(SEQUENCE)?)?;
+        let mut validity = fields.nested(SEQUENCE)?;
+        let (not_before, not_after) = (parse_time(&mut validity)?, parse_time(&mut validity)?);
         let mut found = Self {
-            name: common_name(fields.inside(SEQUENCE)?)?,
+            name: common_name(fields.nested(SEQUENCE)?)?,
             issuer,
             serial: serial.iter().map(|byte| format!("{byte:02x}")).collect(),
             hosts: Vec::new(),
-            begins,
-            ends,
+            not_before,
+            not_after,
             is_authority: false,
         };
-        while let Some(tag) = fields.tag() {
-            let (_, inside) = fields.any()?;
+        while let Some(tag) = fields.peek_tag() {
+            let (_, content) = fields.read_any()?;
             if tag == EXTENSIONS {
-                found.extend(Der(inside).inside(SEQUENCE)?)?;
+                found.parse_extensions(Der(content).nested(SEQUENCE)?)?;
             }
         }
         Some(found)
     }
 
-    fn extend(&mut self, mut extensions: Der<'_>) -> Option<()> {
-        while extensions.tag().is_some() {
-            let mut extension = extensions.inside(SEQUENCE)?;
-            let what = extension.value(OID)?;
-            if extension.tag() == Some(BOOLEAN) {
-                extension.any()?;
+    fn parse_extensions(&mut self, mut extensions: Der<'_>) -> Option<()> {
+        while extensions.peek_tag().is_some() {
+            let mut extension = extensions.nested(SEQUENCE)?;
+            let oid = extension.read_value(OID)?;
+            if extension.peek_tag() == Some(BOOLEAN) {
+                extension.read_any()?;
             }
-            let mut value = Der(extension.value(OCTETS)?).inside_if(SEQUENCE);
-            if what == ALTERNATIVE_NAMES {
+            let mut value = Der(extension.read_value(OCTET_STRING)?).into_nested(SEQUENCE);
+            if oid == ALTERNATIVE_NAMES {
                 let names = value.as_mut()?;
-                while names.tag().is_some() {
-                    let (kind, name) = names.any()?;
-                    self.hosts.extend(host(kind, name));
+                while names.peek_tag().is_some() {
+                    let (kind, name) = names.read_any()?;
+                    self.hosts.extend(format_host(kind, name));
                 }
-            } else if what == BASIC_CONSTRAINTS {
+            } else if oid == BASIC_CONSTRAINTS {
                 let constraints = value.as_mut()?;
-                self.is_authority =
-                    constraints.tag() == Some(BOOLEAN) && constraints.value(BOOLEAN)? != [0];
+                self.is_authority = constraints.peek_tag() == Some(BOOLEAN)
+                    && constraints.read_value(BOOLEAN)? != [0];
             }
         }
         Some(())
@@ -143,7 +143,7 @@ impl Certificate {
 }
 
 /// A name as people write it; `None` for kinds that are not for machines.
-fn host(kind: u8, name: &[u8]) -> Option<String> {
+fn format_host(kind: u8, name: &[u8]) -> Option<String> {
     match kind {
         DNS_NAME => Some(String::from_utf8_lossy(name).into_owned()),
         IP_ADDRESS => match name.len() {
@@ -159,18 +159,18 @@ fn host(kind: u8, name: &[u8]) -> Option<String> {
 fn common_name(mut parts: Der<'_>) -> Option<String> {
     const SET: u8 = 0x31;
     let mut name = String::new();
-    while parts.tag().is_some() {
-        let mut part = parts.inside(SET)?.inside(SEQUENCE)?;
-        if part.value(OID)? == COMMON_NAME {
-            name = String::from_utf8_lossy(part.any()?.1).into_owned();
+    while parts.peek_tag().is_some() {
+        let mut part = parts.nested(SET)?.nested(SEQUENCE)?;
+        if part.read_value(OID)? == COMMON_NAME {
+            name = String::from_utf8_lossy(part.read_any()?.1).into_owned();
         }
     }
     Some(name)
 }
 
 /// A time in seconds since 1970; those before count as that.
-fn time(from: &mut Der<'_>) -> Option<u64> {
-    let (kind, text) = from.any()?;
+fn parse_time(from: &mut Der<'_>) -> Option<u64> {
+    let (kind, text) = from.read_any()?;
     let text = text.strip_suffix(b"Z")?;
     let number = |digits: &[u8]| {
         let number = |sum: u64, digit: &u8| {
@@ -187,7 +187,7 @@ fn time(from: &mut Der<'_>) -> Option<u64> {
             let year = number(digits)?;
             (year + if year < 50 { 2000 } else { 1900 }, rest)
         }
-        TIME => {
+        GENERALIZED_TIME => {
             let (digits, rest) = text.split_at_checked(4)?;
             (number(digits)?, rest)
         }
@@ -214,9 +214,9 @@ fn days_since_1970(year: u64, month: u64, day: u64) -> u64 {
     } else {
         year
     };
-    let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
+    let day_of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
     let leap_days = year / 4 + year / 400 - year / 100;
-    (year * 365 + leap_days + of_year).saturating_sub(719_468)
+    (year * 365 + leap_days + day_of_year).saturating_sub(719_468)
 }
 
 /// What is left to read of a DER encoding (X.690).
@@ -225,12 +225,12 @@ struct Der<'a>(&'a [u8]);
 
 impl<'a> Der<'a> {
     /// The tag of what comes next.
-    fn tag(&self) -> Option<u8> {
+    fn peek_tag(&self) -> Option<u8> {
         self.0.first().copied()
     }
 
     /// What comes next: its tag and content.
-    fn any(&mut self) -> Option<(u8, &'a [u8])> {
+    fn read_any(&mut self) -> Option<(u8, &'a [u8])> {
         let (&tag, rest) = self.0.split_first()?;
         let (&first, rest) = rest.split_first()?;
         let (length, rest) = if first < 0x80 {
@@ -250,20 +250,20 @@ impl<'a> Der<'a> {
     }
 
     /// The content of what comes next, which must have this tag.
-    fn value(&mut self, tag: u8) -> Option<&'a [u8]> {
-        self.any()
+    fn read_value(&mut self, tag: u8) -> Option<&'a [u8]> {
+        self.read_any()
             .filter(|(found, _)| *found == tag)
             .map(|(_, content)| content)
     }
 
     /// The same, to be read itself.
-    fn inside(&mut self, tag: u8) -> Option<Self> {
-        self.value(tag).map(Self)
+    fn nested(&mut self, tag: u8) -> Option<Self> {
+        self.read_value(tag).map(Self)
     }
 
     /// The same of one that stands alone.
-    fn inside_if(mut self, tag: u8) -> Option<Self> {
-        self.inside(tag)
+    fn into_nested(mut self, tag: u8) -> Option<Self> {
+        self.nested(tag)
     }
 }
 
@@ -274,14 +274,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_those_of_the_calendar() {
+    fn parses_utc_and_generalized_times() {
         for (kind, text, expected) in [
             (UTC_TIME, "700101000000Z", Some(0)),
             (UTC_TIME, "261123214512Z", Some(1_795_470_312)),
             (UTC_TIME, "491231235959Z", Some(2_524_607_999)),
-            (TIME, "20500101000000Z", Some(2_524_608_000)),
-            (TIME, "20000229120000Z", Some(951_825_600)),
-            (TIME, "00000101000000Z", Some(0)),
+            (GENERALIZED_TIME, "20500101000000Z", Some(2_524_608_000)),
+            (GENERALIZED_TIME, "20000229120000Z", Some(951_825_600)),
+            (GENERALIZED_TIME, "00000101000000Z", Some(0)),
             (UTC_TIME, "701301000000Z", None),
             (UTC_TIME, "70010100000Z", None),
             (UTC_TIME, "7001010000xxZ", None),
@@ -289,13 +289,13 @@ mod tests {
         ] {
             let mut bytes = vec![kind, text.len() as u8];
             bytes.extend(text.bytes());
-            assert_eq!(time(&mut Der(&bytes)), expected, "{text}");
+            assert_eq!(parse_time(&mut Der(&bytes)), expected, "{text}");
         }
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_a_certificate_or_none(bytes: Vec<u8>) {
+        fn parsing_arbitrary_bytes_never_panics(bytes: Vec<u8>) {
             let _ = Certificate::from_der(&bytes);
         }
     }

@@ -25,16 +25,16 @@ pub enum KeysError {
         source: io::Error,
     },
     /// A file does not hold what it should.
-    #[error("{path} cannot be used: {why}; make it again with: plurix keys issue --force")]
+    #[error("{path} cannot be used: {reason}; make it again with: plurix keys issue --force")]
     Malformed {
         /// The file.
         path: PathBuf,
         /// What is wrong.
-        why: String,
+        reason: String,
     },
     /// Anybody on the machine could take the key.
     #[error("{path} can be read by everybody; make it yours alone: chmod 600 {path}")]
-    Exposed {
+    InsecurePermissions {
         /// The file.
         path: PathBuf,
     },
@@ -48,7 +48,7 @@ pub enum KeysError {
     },
     /// A certificate was not made by the authority beside it.
     #[error("{certificate} was not issued by {authority}; copy both from the same directory")]
-    OtherAuthority {
+    WrongIssuer {
         /// The certificate.
         certificate: PathBuf,
         /// The authority.
@@ -64,7 +64,7 @@ pub enum KeysError {
     },
     /// A certificate is for later.
     #[error("{} is not valid yet; set this machine's clock", .0.display())]
-    NotBegun(PathBuf),
+    NotYetValid(PathBuf),
     /// There are keys already.
     #[error("{path} is there already; choose another directory, or replace it with --force")]
     Exists {
@@ -73,17 +73,17 @@ pub enum KeysError {
     },
     /// A name cannot be in a certificate.
     #[error("'{0}' cannot be in a certificate; give a host name or an IP address, without a port")]
-    BadName(String),
+    InvalidName(String),
     /// The cryptography fails.
     #[error("cannot make keys: {0}")]
-    Failed(String),
+    GenerationFailed(String),
 }
 
 impl KeysError {
-    pub(super) fn malformed(path: &Path, why: impl fmt::Display) -> Self {
+    pub(super) fn malformed(path: &Path, reason: impl fmt::Display) -> Self {
         Self::Malformed {
             path: path.to_owned(),
-            why: why.to_string(),
+            reason: reason.to_string(),
         }
     }
 }
@@ -91,6 +91,6 @@ impl KeysError {
 #[cfg(feature = "authority")]
 impl From<rcgen::Error> for KeysError {
     fn from(error: rcgen::Error) -> Self {
-        Self::Failed(error.to_string())
+        Self::GenerationFailed(error.to_string())
     }
 }

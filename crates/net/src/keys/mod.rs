@@ -35,20 +35,20 @@ pub use error::KeysError;
 
 /// The authority's certificate, in both kinds of directories. It may hold several, to change from one
 /// to another.
-const AUTHORITY: &str = "authority.pem";
+const CA_CERT_FILE: &str = "authority.pem";
 /// What the authority signs with.
 #[cfg(feature = "authority")]
-const AUTHORITY_KEY: &str = "authority-key.pem";
+const CA_KEY_FILE: &str = "authority-key.pem";
 /// A machine's certificate.
-const MACHINE: &str = "machine.pem";
+const MACHINE_CERT_FILE: &str = "machine.pem";
 /// The key to it.
-const MACHINE_KEY: &str = "machine-key.pem";
+const MACHINE_KEY_FILE: &str = "machine-key.pem";
 /// The cluster's secret.
-pub(super) const SECRET: &str = "secret";
+pub(super) const SECRET_FILE: &str = "secret";
 
 /// A certificate that ends within this time should be replaced.
-const SOON: Duration = Duration::from_secs(30 * DAY);
-const DAY: u64 = 24 * 60 * 60;
+const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(30 * SECONDS_PER_DAY);
+const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
 
 /// What a machine shows on connections to others, and whom it trusts there. Cheap to clone.
 ///
@@ -72,48 +72,48 @@ impl Keys {
     /// authority.
     pub fn from_dir(dir: &Path) -> Result<Self, KeysError> {
         let [authority, machine, key] =
-            [AUTHORITY, MACHINE, MACHINE_KEY].map(|name| dir.join(name));
+            [CA_CERT_FILE, MACHINE_CERT_FILE, MACHINE_KEY_FILE].map(|name| dir.join(name));
         let mut roots = RootCertStore::empty();
         for certificate in files::certificates(&authority)? {
             roots
                 .add(certificate)
-                .map_err(|why| KeysError::malformed(&authority, why))?;
+                .map_err(|error| KeysError::malformed(&authority, error))?;
         }
         let chain = files::certificates(&machine)?;
         let certificate = Certificate::from_der(&chain[0])
             .ok_or_else(|| KeysError::malformed(&machine, "the certificate is damaged"))?;
-        files::check_hidden(&key)?;
-        let secret = files::read(&key)?;
-        let secret = PrivateKeyDer::from_pem_slice(&secret)
-            .map_err(|why| KeysError::malformed(&key, why))?;
+        files::check_permissions(&key)?;
+        let private_key = files::read(&key)?;
+        let private_key = PrivateKeyDer::from_pem_slice(&private_key)
+            .map_err(|error| KeysError::malformed(&key, error))?;
         let provider = Arc::new(provider());
         let trusted = Arc::new(roots.clone());
         let verifier = WebPkiClientVerifier::builder_with_provider(trusted, Arc::clone(&provider));
         let verifier = verifier
             .build()
-            .map_err(|why| KeysError::malformed(&authority, why))?;
+            .map_err(|error| KeysError::malformed(&authority, error))?;
         verifier
             .verify_client_cert(&chain[0], &chain[1..], UnixTime::now())
-            .map_err(|why| of_no_use(&machine, &authority, &certificate, why))?;
-        let mismatch = |why| match why {
+            .map_err(|error| verification_error(&machine, &authority, &certificate, error))?;
+        let mismatch = |error| match error {
             rustls::Error::InconsistentKeys(_) => KeysError::Mismatch {
                 certificate: machine.clone(),
                 key: key.clone(),
             },
-            why => KeysError::malformed(&key, why),
+            error => KeysError::malformed(&key, error),
         };
         let mut client = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&TLS13])
             .expect("the provider has cipher suites of TLS 1.3")
             .with_root_certificates(roots)
-            .with_client_auth_cert(chain.clone(), secret.clone_key())
+            .with_client_auth_cert(chain.clone(), private_key.clone_key())
             .map_err(mismatch)?;
         client.resumption = Resumption::disabled();
         let mut server = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
             .expect("the provider has cipher suites of TLS 1.3")
             .with_client_cert_verifier(verifier)
-            .with_single_cert(chain, secret)
+            .with_single_cert(chain, private_key)
             .map_err(mismatch)?;
         server.send_tls13_tickets = 0;
         Ok(Self(Arc::new(Inner {
@@ -131,9 +131,9 @@ impl Keys {
 
     /// The days until this machine's certificate ends, if they are so few that it should be replaced.
     #[must_use]
-    pub fn ends_in_days(&self) -> Option<u64> {
-        let left = self.0.certificate.ends().saturating_sub(now());
-        (left < SOON.as_secs()).then_some(left / DAY)
+    pub fn expires_in_days(&self) -> Option<u64> {
+        let remaining = self.0.certificate.not_after().saturating_sub(unix_now());
+        (remaining < EXPIRY_WARNING_PERIOD.as_secs()).then_some(remaining / SECONDS_PER_DAY)
     }
 
     pub(super) fn client(&self) -> &Arc<ClientConfig> {
@@ -162,37 +162,37 @@ fn provider() -> CryptoProvider {
 }
 
 /// Why a machine's own certificate would be refused by others.
-fn of_no_use(
+fn verification_error(
     machine: &Path,
     authority: &Path,
     certificate: &Certificate,
-    why: rustls::Error,
+    error: rustls::Error,
 ) -> KeysError {
     let path = machine.to_owned();
-    match why {
+    match error {
         rustls::Error::InvalidCertificate(
             CertificateError::Expired | CertificateError::ExpiredContext { .. },
         ) => KeysError::Expired {
             path,
-            days: now().saturating_sub(certificate.ends()) / DAY,
+            days: unix_now().saturating_sub(certificate.not_after()) / SECONDS_PER_DAY,
         },
         rustls::Error::InvalidCertificate(
             CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. },
-        ) => KeysError::NotBegun(path),
+        ) => KeysError::NotYetValid(path),
         rustls::Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
-        ) => KeysError::OtherAuthority {
+        ) => KeysError::WrongIssuer {
             certificate: path,
             authority: authority.to_owned(),
         },
-        why => KeysError::malformed(machine, why),
+        error => KeysError::malformed(machine, error),
     }
 }
 
 /// The certificates of a file, of which there is one at least.
-fn certificates_of(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    let all = all.map_err(|why| why.to_string())?;
+    let all = all.map_err(|error| error.to_string())?;
     if all.is_empty() {
         return Err("there is no certificate in it".to_owned());
     }
@@ -200,7 +200,7 @@ fn certificates_of(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
 }
 
 /// Seconds since 1970.
-fn now() -> u64 {
+fn unix_now() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     since.unwrap_or_default().as_secs()
 }

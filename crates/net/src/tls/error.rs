@@ -43,10 +43,10 @@ pub enum TlsError {
     #[error("the peer's certificate is none: {0}")]
     BadCertificate(String),
     /// The peer does not take this side's certificate.
-    #[error("the peer refuses this machine's certificate: {why}")]
-    Refused {
+    #[error("the peer refuses this machine's certificate: {reason}")]
+    CertificateRejected {
         /// What it says of it, and what to do.
-        why: &'static str,
+        reason: &'static str,
     },
     /// Bytes were changed on the way, or are those of another connection.
     #[error("what arrived is not what was sent; the connection was tampered with")]
@@ -58,7 +58,7 @@ pub enum TlsError {
     NotTls,
     /// An address has no name that a certificate could have.
     #[error("'{0}' is no name that a certificate can have; join by a host name or an IP address")]
-    NoName(String),
+    InvalidServerName(String),
     /// Anything else.
     #[error("TLS: {0}")]
     Other(rustls::Error),
@@ -68,7 +68,7 @@ impl From<rustls::Error> for TlsError {
     fn from(error: rustls::Error) -> Self {
         use rustls::Error as Tls;
         match error {
-            Tls::InvalidCertificate(why) => why.into(),
+            Tls::InvalidCertificate(reason) => reason.into(),
             Tls::NoCertificatesPresented => Self::NoCertificate,
             Tls::AlertReceived(alert) => alert.into(),
             Tls::InvalidMessage(_) => Self::NotTls,
@@ -82,9 +82,9 @@ impl From<rustls::Error> for TlsError {
 }
 
 impl From<CertificateError> for TlsError {
-    fn from(why: CertificateError) -> Self {
+    fn from(reason: CertificateError) -> Self {
         use CertificateError as Certificate;
-        match why {
+        match reason {
             Certificate::Expired
             | Certificate::ExpiredContext { .. }
             | Certificate::NotValidYet
@@ -99,7 +99,7 @@ impl From<CertificateError> for TlsError {
                 expected: expected.to_str().into_owned(),
                 presented: presented
                     .iter()
-                    .map(|name| bare(name))
+                    .map(|name| strip_name_type(name))
                     .collect::<Vec<_>>()
                     .join(", "),
             },
@@ -112,7 +112,7 @@ impl From<CertificateError> for TlsError {
 }
 
 /// A name of a certificate without its kind, which is written around it: `DnsName("node-1")`.
-fn bare(name: &str) -> &str {
+fn strip_name_type(name: &str) -> &str {
     let inside = name
         .split_once('(')
         .and_then(|(_, rest)| rest.strip_suffix(')'));
@@ -121,7 +121,7 @@ fn bare(name: &str) -> &str {
 
 impl From<AlertDescription> for TlsError {
     fn from(alert: AlertDescription) -> Self {
-        let why = match alert {
+        let reason = match alert {
             AlertDescription::UnknownCA => {
                 "it is of another authority; issue both machines' keys from one (plurix keys issue)"
             }
@@ -142,7 +142,7 @@ impl From<AlertDescription> for TlsError {
             | AlertDescription::IllegalParameter => return Self::Tampered,
             other => return Self::Other(rustls::Error::AlertReceived(other)),
         };
-        Self::Refused { why }
+        Self::CertificateRejected { reason }
     }
 }
 

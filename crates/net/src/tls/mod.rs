@@ -29,31 +29,31 @@ pub use error::TlsError;
 
 use super::connection::NetError;
 use super::keys::Keys;
-use super::transport::{Wait, received};
+use super::transport::{Wait, map_recv_result};
 
 /// Most bytes of one read.
-const WIRE_BYTES: usize = 64 << 10;
+const READ_BYTES: usize = 64 << 10;
 /// The longest record (RFC 8446, section 5.2), with its header; what is kept of one that has not come
 /// to its end is shorter.
-const RECORD_BYTES_MAX: usize = 5 + (1 << 14) + 256;
+const MAX_RECORD_BYTES: usize = 5 + (1 << 14) + 256;
 /// The first byte of every TLS connection: a record of the handshake (RFC 8446, section 5.1).
 const HANDSHAKE_RECORD: u8 = 22;
 /// The version that every record of the handshake has for its major one.
 const RECORD_VERSION: u8 = 3;
 /// What records begin with.
-const RECORD_KINDS: std::ops::RangeInclusive<u8> = 20..=23;
+const CONTENT_TYPES: std::ops::RangeInclusive<u8> = 20..=23;
 /// What is kept of the answer of a peer that does not speak TLS.
-const PLAIN_BYTES_MAX: usize = 512;
+const MAX_PLAINTEXT_REPLY_BYTES: usize = 512;
 
 /// The label under which both ends derive what only they know. Source: RFC 9266, section 2.
-const CHANNEL_LABEL: &[u8] = b"EXPORTER-Channel-Binding";
+const CHANNEL_BINDING_LABEL: &[u8] = b"EXPORTER-Channel-Binding";
 
 /// What only the two ends of one connection know.
-pub(crate) type Channel = [u8; 32];
+pub(crate) type ChannelBinding = [u8; 32];
 
 /// Whether a connection that says this first wants TLS; `None` if more must be heard.
-pub(crate) fn begins_tls(heard: &[u8]) -> Option<bool> {
-    match *heard {
+pub(crate) fn starts_tls(prefix: &[u8]) -> Option<bool> {
+    match *prefix {
         [] => None,
         [kind] if kind == HANDSHAKE_RECORD => None,
         // A plain frame that begins with these two would be longer than a stranger may send.
@@ -67,22 +67,22 @@ pub(crate) fn begins_tls(heard: &[u8]) -> Option<bool> {
 pub(crate) struct Session {
     session: rustls::Connection,
     /// What a read brings.
-    wire: Box<[u8]>,
+    ciphertext: Box<[u8]>,
     /// The peer has said that it will say no more.
-    has_ended: bool,
+    peer_closed: bool,
     /// The peer cannot be trusted any more; what it says is dropped.
     has_failed: bool,
     /// The first words of a server that does not speak TLS.
-    plain: Vec<u8>,
+    plaintext_reply: Vec<u8>,
     /// Something has been heard.
-    is_answered: bool,
+    has_received: bool,
 }
 
 impl Session {
     /// The side that connects, to a machine that must be called `host`.
     pub(crate) fn client(keys: &Keys, host: &str) -> Result<Self, TlsError> {
         let name = ServerName::try_from(host.to_owned());
-        let name = name.map_err(|_| TlsError::NoName(host.to_owned()))?;
+        let name = name.map_err(|_| TlsError::InvalidServerName(host.to_owned()))?;
         let session = ClientConnection::new(Arc::clone(keys.client()), name)?;
         Ok(Self::new(session.into()))
     }
@@ -96,25 +96,25 @@ impl Session {
     fn new(session: rustls::Connection) -> Self {
         Self {
             session,
-            wire: vec![0; WIRE_BYTES].into(),
-            has_ended: false,
+            ciphertext: vec![0; READ_BYTES].into(),
+            peer_closed: false,
             has_failed: false,
-            plain: Vec::new(),
-            is_answered: false,
+            plaintext_reply: Vec::new(),
+            has_received: false,
         }
     }
 
     /// What only the two ends of this connection know, once they know each other.
-    pub(crate) fn channel(&self) -> Result<Channel, TlsError> {
-        let empty = Channel::default();
+    pub(crate) fn channel_binding(&self) -> Result<ChannelBinding, TlsError> {
+        let empty = ChannelBinding::default();
         Ok(self
             .session
-            .export_keying_material(empty, CHANNEL_LABEL, Some(b""))?)
+            .export_keying_material(empty, CHANNEL_BINDING_LABEL, Some(b""))?)
     }
 
     /// What a peer has answered that does not speak TLS.
-    pub(crate) fn plain(&self) -> &[u8] {
-        &self.plain
+    pub(crate) fn plaintext_reply(&self) -> &[u8] {
+        &self.plaintext_reply
     }
 
     /// Takes what is there; zero if that is nothing that is meant for the peer's reader.
@@ -124,38 +124,45 @@ impl Session {
         into: &mut [u8],
         wait: Wait,
     ) -> Result<usize, NetError> {
-        if self.has_ended {
+        if self.peer_closed {
             return Err(NetError::Closed);
         }
         // So there is room for all that it can turn out to be.
-        let most = WIRE_BYTES.min(into.len().saturating_sub(RECORD_BYTES_MAX));
-        assert!(most > 0, "a read has room for more than a record");
-        let read = recv(socket, &mut self.wire[..most], wait.flags());
-        let count = received(read.map(|(count, _)| count))?;
+        let max_len = READ_BYTES.min(into.len().saturating_sub(MAX_RECORD_BYTES));
+        assert!(max_len > 0, "a read has room for more than a record");
+        let read = recv(socket, &mut self.ciphertext[..max_len], wait.flags());
+        let count = map_recv_result(read.map(|(count, _)| count))?;
         if self.has_failed || count == 0 {
             return Ok(count);
         }
-        let wire = std::mem::take(&mut self.wire);
-        let taken = self.take(&wire[..count], into);
-        self.wire = wire;
-        taken
+        let ciphertext = std::mem::take(&mut self.ciphertext);
+        let decrypted = self.decrypt(&ciphertext[..count], into);
+        self.ciphertext = ciphertext;
+        decrypted
     }
 
     /// Deciphers what has come.
-    pub(crate) fn take(&mut self, mut wire: &[u8], into: &mut [u8]) -> Result<usize, NetError> {
-        self.listen_for_plain(wire);
+    pub(crate) fn decrypt(
+        &mut self,
+        mut ciphertext: &[u8],
+        into: &mut [u8],
+    ) -> Result<usize, NetError> {
+        self.record_plaintext_reply(ciphertext);
         let mut filled = 0;
-        while !wire.is_empty() && !self.has_ended {
-            let done = self.session.read_tls(&mut wire).map_err(TlsError::from);
+        while !ciphertext.is_empty() && !self.peer_closed {
+            let done = self
+                .session
+                .read_tls(&mut ciphertext)
+                .map_err(TlsError::from);
             let state = done.and_then(|_| Ok(self.session.process_new_packets()?));
             let state = state.map_err(|error| self.fail(error))?;
             let count = state.plaintext_bytes_to_read();
             let part = &mut into[filled..filled + count];
             self.session.reader().read_exact(part)?;
             filled += count;
-            self.has_ended = state.peer_has_closed();
+            self.peer_closed = state.peer_has_closed();
         }
-        if self.has_ended && filled == 0 {
+        if self.peer_closed && filled == 0 {
             return Err(NetError::Closed);
         }
         Ok(filled)
@@ -165,25 +172,25 @@ impl Session {
         self.has_failed = true;
         match error {
             // It did speak TLS.
-            TlsError::NotTls if self.plain.is_empty() => TlsError::Tampered,
+            TlsError::NotTls if self.plaintext_reply.is_empty() => TlsError::Tampered,
             error => error,
         }
     }
 
-    fn listen_for_plain(&mut self, wire: &[u8]) {
-        if wire.is_empty() {
+    fn record_plaintext_reply(&mut self, ciphertext: &[u8]) {
+        if ciphertext.is_empty() {
             return;
         }
-        let is_plain = match self.is_answered {
-            false => wire
+        let is_plaintext = match self.has_received {
+            false => ciphertext
                 .first()
-                .is_some_and(|kind| !RECORD_KINDS.contains(kind)),
-            true => !self.plain.is_empty(),
+                .is_some_and(|kind| !CONTENT_TYPES.contains(kind)),
+            true => !self.plaintext_reply.is_empty(),
         };
-        self.is_answered = true;
-        if is_plain {
-            let room = PLAIN_BYTES_MAX - self.plain.len();
-            self.plain.extend(wire.iter().take(room));
+        self.has_received = true;
+        if is_plaintext {
+            let room = MAX_PLAINTEXT_REPLY_BYTES - self.plaintext_reply.len();
+            self.plaintext_reply.extend(ciphertext.iter().take(room));
         }
     }
 
@@ -208,7 +215,7 @@ impl Session {
     /// Sends the records that wait; returns whether that was all.
     pub(crate) fn flush(&mut self, socket: BorrowedFd<'_>) -> Result<bool, NetError> {
         while self.session.wants_write() {
-            match self.session.write_tls(&mut Socket(socket)) {
+            match self.session.write_tls(&mut SocketWriter(socket)) {
                 Ok(_) => {}
                 Err(error) => match error.kind() {
                     io::ErrorKind::WouldBlock => return Ok(false),
@@ -230,16 +237,16 @@ impl Session {
 
     /// Says that nothing follows. A peer that does not hear it, because the connection breaks, makes
     /// nothing else of it: each message says itself where it ends.
-    pub(crate) fn say_end(&mut self, socket: BorrowedFd<'_>) {
+    pub(crate) fn send_close_notify(&mut self, socket: BorrowedFd<'_>) {
         self.session.send_close_notify();
         let _ = self.flush(socket);
     }
 }
 
 /// Lets the session write to a socket without waiting.
-struct Socket<'a>(BorrowedFd<'a>);
+struct SocketWriter<'a>(BorrowedFd<'a>);
 
-impl Write for Socket<'_> {
+impl Write for SocketWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.write_vectored(&[IoSlice::new(bytes)])
     }

@@ -14,23 +14,23 @@ use plurix_wire::handshake::{ClientHello, ClientProof, Rejection, ServerFrame};
 
 use super::*;
 use crate::connection::Connection;
-use crate::connection::tests::Anything;
+use crate::connection::tests::TestMessage;
 use crate::handshake::{Client, ConnectError, Progress, ServerHandshake, connect};
 use crate::keys::{Authority, KeysError, Machine};
 use crate::transport::Stream;
 use crate::{Address, Credentials, Secret};
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
-const PATIENCE: Duration = Duration::from_secs(20);
-const HERE: &str = "127.0.0.1";
+const TIMEOUT: Duration = Duration::from_secs(20);
+const LOCALHOST: &str = "127.0.0.1";
 
 /// A cluster's authority, with a directory for keys.
-struct Realm {
+struct TestCa {
     dir: tempfile::TempDir,
     authority: Authority,
 }
 
-impl Realm {
+impl TestCa {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::init(dir.path(), 100, false).unwrap();
@@ -50,7 +50,7 @@ impl Realm {
 
     /// What a machine has that others reach at this address.
     fn machine(&self, name: &str) -> Credentials {
-        with_keys(self.issue(name, &[HERE], 10).unwrap())
+        with_keys(self.issue(name, &[LOCALHOST], 10).unwrap())
     }
 }
 
@@ -62,129 +62,133 @@ fn with_keys(keys: Keys) -> Credentials {
 }
 
 /// Two sockets that are connected.
-fn sockets() -> (TcpStream, TcpStream) {
-    let listener = TcpListener::bind((HERE, 0)).unwrap();
-    let there = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-    (listener.accept().unwrap().0, there)
+fn socket_pair() -> (TcpStream, TcpStream) {
+    let listener = TcpListener::bind((LOCALHOST, 0)).unwrap();
+    let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    (listener.accept().unwrap().0, client)
 }
 
-fn connection(stream: TcpStream, frame_max: usize) -> Connection {
-    Connection::new(Stream::Tcp(stream), frame_max).unwrap()
+fn connection(stream: TcpStream, max_frame_bytes: usize) -> Connection {
+    Connection::new(Stream::Tcp(stream), max_frame_bytes).unwrap()
 }
 
 /// The socket beneath, for whoever speaks behind the connection's back.
-fn socket_of(connection: &Connection) -> TcpStream {
+fn raw_socket(connection: &Connection) -> TcpStream {
     let stream = TcpStream::from(connection.as_fd().try_clone_to_owned().unwrap());
     stream.set_nonblocking(false).unwrap();
     stream
 }
 
 /// Two sides that know each other.
-pub(crate) fn pair(frame_max: usize) -> (Connection, Connection) {
-    let realm = Realm::new();
-    let (a, b) = sockets();
-    let (mut a, mut b) = (connection(a, frame_max), connection(b, frame_max));
-    let keys = realm.issue("both", &[HERE], 10).unwrap();
-    b.protect(Session::client(&keys, HERE).unwrap()).unwrap();
+pub(crate) fn pair(max_frame_bytes: usize) -> (Connection, Connection) {
+    let ca = TestCa::new();
+    let (a, b) = socket_pair();
+    let (mut a, mut b) = (
+        connection(a, max_frame_bytes),
+        connection(b, max_frame_bytes),
+    );
+    let keys = ca.issue("both", &[LOCALHOST], 10).unwrap();
+    b.start_tls(Session::client(&keys, LOCALHOST).unwrap())
+        .unwrap();
     b.flush().unwrap();
-    while a.begins_tls().is_none() {
-        a.wait(PATIENCE).unwrap();
+    while a.peer_starts_tls().is_none() {
+        a.wait(TIMEOUT).unwrap();
         a.receive().unwrap();
     }
-    a.protect(Session::server(&keys).unwrap()).unwrap();
-    while a.channel().is_err() || b.channel().is_err() {
+    a.start_tls(Session::server(&keys).unwrap()).unwrap();
+    while a.channel_binding().is_err() || b.channel_binding().is_err() {
         for side in [&mut a, &mut b] {
             side.flush().unwrap();
             side.receive().unwrap();
         }
     }
-    assert_eq!(a.channel().unwrap(), b.channel().unwrap());
+    assert_eq!(a.channel_binding().unwrap(), b.channel_binding().unwrap());
     (a, b)
 }
 
 /// Lets one in, or not, as a page server does; returns what came of it.
 fn serve(credentials: Credentials) -> (Address, JoinHandle<Result<Progress, NetError>>) {
-    let listener = TcpListener::bind((HERE, 0)).unwrap();
+    let listener = TcpListener::bind((LOCALHOST, 0)).unwrap();
     let address = Address::from(listener.local_addr().unwrap());
     let thread = std::thread::spawn(move || {
         let mut connection = connection(listener.accept().unwrap().0, HANDSHAKE_BYTES_MAX);
         let mut handshake = ServerHandshake::new(CLUSTER, credentials);
-        let made = loop {
-            let received = connection
-                .wait(PATIENCE)
-                .and_then(|()| connection.receive());
+        let result = loop {
+            let received = connection.wait(TIMEOUT).and_then(|()| connection.receive());
             match handshake.advance(&mut connection) {
                 Ok(Progress::Waiting) => {}
-                made => break made,
+                result => break result,
             }
             let _ = connection.flush();
             if let Err(error) = received {
                 break Err(error);
             }
         };
-        connection.refuse(PATIENCE);
-        made
+        connection.close_gracefully(TIMEOUT);
+        result
     });
     (address, thread)
 }
 
-fn join(address: &Address, credentials: &Credentials) -> Result<Connection, ConnectError> {
+fn connect_as(address: &Address, credentials: &Credentials) -> Result<Connection, ConnectError> {
     let client = Client {
         credentials,
         cluster: None,
-        shares_memory: true,
-        timeout: PATIENCE,
-        reads_only: false,
+        shm_transport: true,
+        timeout: TIMEOUT,
+        read_only: false,
     };
     connect(address, &client).map(|(connection, _)| connection)
 }
 
 /// What both sides make of it.
-fn meet(
+fn run_handshake(
     server: Credentials,
     client: &Credentials,
 ) -> (Result<(), ConnectError>, Result<Progress, NetError>) {
     let (address, thread) = serve(server);
-    let joined = join(&address, client);
-    let joined = joined.map(|connection| assert!(!connection.shares_memory()));
-    (joined, thread.join().unwrap())
+    let client_result = connect_as(&address, client);
+    let client_result = client_result.map(|connection| assert!(!connection.uses_shm()));
+    (client_result, thread.join().unwrap())
 }
 
 #[test]
-fn machines_of_one_authority_meet_with_a_secret_or_without() {
-    let realm = Realm::new();
-    let (mut server, mut client) = (realm.machine("server"), realm.machine("client"));
-    let (joined, served) = meet(server.clone(), &client);
+fn peers_of_one_ca_connect_with_or_without_a_secret() {
+    let ca = TestCa::new();
+    let (mut server, mut client) = (ca.machine("server"), ca.machine("client"));
+    let (client_result, served) = run_handshake(server.clone(), &client);
     assert!(
-        joined.is_ok() && matches!(served, Ok(Progress::Accepted)),
-        "{joined:?}"
+        client_result.is_ok() && matches!(served, Ok(Progress::Accepted)),
+        "{client_result:?}"
     );
     let secret = Secret::new("a secret of good length").unwrap();
     server.secret = Some(secret.clone());
-    let (joined, served) = meet(server.clone(), &client);
-    let missing = Rejection::Secret;
-    assert!(matches!(joined, Err(ConnectError::Rejected { why, .. }) if why == missing));
-    assert!(matches!(served, Ok(Progress::Rejected(why)) if why == missing));
-    client.secret = Some(secret);
-    let (joined, served) = meet(server, &client);
+    let (client_result, served) = run_handshake(server.clone(), &client);
+    let missing = Rejection::BadSecret;
     assert!(
-        joined.is_ok() && matches!(served, Ok(Progress::Accepted)),
-        "{joined:?}"
+        matches!(client_result, Err(ConnectError::Rejected { reason, .. }) if reason == missing)
+    );
+    assert!(matches!(served, Ok(Progress::Rejected(reason)) if reason == missing));
+    client.secret = Some(secret);
+    let (client_result, served) = run_handshake(server, &client);
+    assert!(
+        client_result.is_ok() && matches!(served, Ok(Progress::Accepted)),
+        "{client_result:?}"
     );
 }
 
 #[test]
-fn who_only_connects_needs_no_host() {
-    let realm = Realm::new();
-    let operator = with_keys(realm.issue("operator", &[], 10).unwrap());
-    let (joined, _) = meet(realm.machine("server"), &operator);
-    assert!(joined.is_ok(), "{joined:?}");
+fn certificate_without_hosts_is_valid_only_for_clients() {
+    let ca = TestCa::new();
+    let operator = with_keys(ca.issue("operator", &[], 10).unwrap());
+    let (client_result, _) = run_handshake(ca.machine("server"), &operator);
+    assert!(client_result.is_ok(), "{client_result:?}");
     // And nobody takes it for a machine.
-    let (joined, served) = meet(operator, &realm.machine("client"));
-    let error = joined.unwrap_err();
+    let (client_result, served) = run_handshake(operator, &ca.machine("client"));
+    let error = client_result.unwrap_err();
     assert!(
-        is_tls(&error, |why| matches!(
-            why,
+        is_tls_error(&error, |reason| matches!(
+            reason,
             TlsError::WrongPurpose | TlsError::WrongHost { .. }
         )),
         "{error:?}"
@@ -192,24 +196,27 @@ fn who_only_connects_needs_no_host() {
     assert!(served.is_err());
 }
 
-fn is_tls(error: &ConnectError, is_that: impl Fn(&TlsError) -> bool) -> bool {
-    assert!(!error.is_passing() && error.may_be_forged());
-    matches!(error, ConnectError::Tls { source, .. } if is_that(source))
+fn is_tls_error(error: &ConnectError, predicate: impl Fn(&TlsError) -> bool) -> bool {
+    assert!(!error.is_transient() && error.may_be_forged());
+    matches!(error, ConnectError::Tls { source, .. } if predicate(source))
 }
 
 #[test]
-fn a_client_of_another_authority_is_turned_away_and_hears_why() {
-    let (ours, theirs) = (Realm::new(), Realm::new());
+fn client_of_another_ca_is_rejected_with_a_reason() {
+    let (our_ca, other_ca) = (TestCa::new(), TestCa::new());
     // It believes the server, so that the server has to see to it.
-    let path = theirs.dir.path().join("client");
-    theirs.issue("client", &[HERE], 10).unwrap();
-    let both = [ours.dir.path(), theirs.dir.path()].map(|dir| read(&dir.join("authority.pem")));
+    let path = other_ca.dir.path().join("client");
+    other_ca.issue("client", &[LOCALHOST], 10).unwrap();
+    let both = [our_ca.dir.path(), other_ca.dir.path()].map(|dir| read(&dir.join("authority.pem")));
     std::fs::write(path.join("authority.pem"), both.concat()).unwrap();
     let client = with_keys(Keys::from_dir(&path).unwrap());
-    let (joined, served) = meet(ours.machine("server"), &client);
-    let error = joined.unwrap_err();
+    let (client_result, served) = run_handshake(our_ca.machine("server"), &client);
+    let error = client_result.unwrap_err();
     assert!(
-        is_tls(&error, |why| matches!(why, TlsError::Refused { .. })),
+        is_tls_error(&error, |reason| matches!(
+            reason,
+            TlsError::CertificateRejected { .. }
+        )),
         "{error:?}"
     );
     assert!(
@@ -223,53 +230,65 @@ fn read(path: &Path) -> Vec<u8> {
 }
 
 #[test]
-fn a_server_of_another_authority_or_name_is_left() {
-    let (ours, theirs) = (Realm::new(), Realm::new());
-    let (joined, _) = meet(theirs.machine("server"), &ours.machine("client"));
-    let error = joined.unwrap_err();
+fn client_rejects_server_with_wrong_ca_or_name() {
+    let (our_ca, other_ca) = (TestCa::new(), TestCa::new());
+    let (client_result, _) = run_handshake(other_ca.machine("server"), &our_ca.machine("client"));
+    let error = client_result.unwrap_err();
     assert!(
-        is_tls(&error, |why| matches!(why, TlsError::UnknownAuthority)),
+        is_tls_error(&error, |reason| matches!(
+            reason,
+            TlsError::UnknownAuthority
+        )),
         "{error:?}"
     );
     // The keys of one machine do not make another one of it.
-    let stolen = with_keys(ours.issue("other", &["10.9.9.9"], 10).unwrap());
-    let (joined, served) = meet(stolen, &ours.machine("client"));
-    let error = joined.unwrap_err();
+    let stolen = with_keys(our_ca.issue("other", &["10.9.9.9"], 10).unwrap());
+    let (client_result, served) = run_handshake(stolen, &our_ca.machine("client"));
+    let error = client_result.unwrap_err();
     assert!(
-        is_tls(&error, |why| matches!(why, TlsError::WrongHost { .. })),
+        is_tls_error(&error, |reason| matches!(
+            reason,
+            TlsError::WrongHost { .. }
+        )),
         "{error:?}"
     );
     let text = error.to_string();
-    assert!(text.contains("10.9.9.9") && text.contains(HERE), "{text}");
+    assert!(
+        text.contains("10.9.9.9") && text.contains(LOCALHOST),
+        "{text}"
+    );
     assert!(served.is_err());
 }
 
 #[test]
-fn a_certificate_that_has_ended_is_of_no_use() {
-    let realm = Realm::new();
+fn expired_certificate_is_rejected() {
+    let ca = TestCa::new();
     // It was loaded while it was valid, which it is until this second is over.
     let old = loop {
-        if let Ok(keys) = realm.issue("old", &[HERE], 0) {
+        if let Ok(keys) = ca.issue("old", &[LOCALHOST], 0) {
             break with_keys(keys);
         }
     };
-    let ended = loop {
-        match Keys::from_dir(&realm.dir.path().join("old")) {
+    let expiry_error = loop {
+        match Keys::from_dir(&ca.dir.path().join("old")) {
             Ok(_) => std::thread::sleep(Duration::from_millis(50)),
             Err(error) => break error,
         }
     };
-    assert!(matches!(ended, KeysError::Expired { days: 0, .. }));
-    assert!(ended.to_string().contains("plurix keys issue"), "{ended}");
-    let (joined, served) = meet(old.clone(), &realm.machine("client"));
-    let error = joined.unwrap_err();
+    assert!(matches!(expiry_error, KeysError::Expired { days: 0, .. }));
     assert!(
-        is_tls(&error, |why| matches!(why, TlsError::Expired)),
+        expiry_error.to_string().contains("plurix keys issue"),
+        "{expiry_error}"
+    );
+    let (client_result, served) = run_handshake(old.clone(), &ca.machine("client"));
+    let error = client_result.unwrap_err();
+    assert!(
+        is_tls_error(&error, |reason| matches!(reason, TlsError::Expired)),
         "{error:?}"
     );
     assert!(served.is_err());
-    let (joined, served) = meet(realm.machine("server"), &old);
-    assert!(joined.is_err());
+    let (client_result, served) = run_handshake(ca.machine("server"), &old);
+    assert!(client_result.is_err());
     assert!(
         matches!(served, Err(NetError::Tls(TlsError::Expired))),
         "{served:?}"
@@ -277,45 +296,45 @@ fn a_certificate_that_has_ended_is_of_no_use() {
 }
 
 #[test]
-fn plain_and_tls_are_told_apart_on_both_sides() {
-    let realm = Realm::new();
-    let (machine, plain) = (realm.machine("machine"), Credentials::default());
+fn tls_and_plaintext_mismatch_is_reported_on_both_sides() {
+    let ca = TestCa::new();
+    let (machine, plain) = (ca.machine("machine"), Credentials::default());
     for (server, client, expected) in [
-        (machine.clone(), plain.clone(), Rejection::KeysNeeded),
-        (plain, machine, Rejection::NoKeys),
+        (machine.clone(), plain.clone(), Rejection::TlsRequired),
+        (plain, machine, Rejection::TlsUnavailable),
     ] {
-        let (joined, served) = meet(server, &client);
-        let error = joined.unwrap_err();
+        let (client_result, served) = run_handshake(server, &client);
+        let error = client_result.unwrap_err();
         assert!(
-            matches!(error, ConnectError::Rejected { why, .. } if why == expected),
+            matches!(error, ConnectError::Rejected { reason, .. } if reason == expected),
             "{error:?}"
         );
         assert!(error.to_string().contains("--keys"));
-        assert!(matches!(served, Ok(Progress::Rejected(why)) if why == expected));
+        assert!(matches!(served, Ok(Progress::Rejected(reason)) if reason == expected));
     }
 }
 
 #[test]
-fn without_keys_nobody_connects_to_another_machine_by_accident() {
+fn remote_connection_requires_keys_or_explicit_opt_out() {
     // An address for documentation, where nobody is (RFC 5737).
-    let elsewhere = "192.0.2.1:7700".parse().unwrap();
-    let error = join(&elsewhere, &Credentials::default()).unwrap_err();
-    assert!(matches!(error, ConnectError::KeysNeeded(_)) && !error.is_passing());
+    let remote = "192.0.2.1:7700".parse().unwrap();
+    let error = connect_as(&remote, &Credentials::default()).unwrap_err();
+    assert!(matches!(error, ConnectError::KeysNeeded(_)) && !error.is_transient());
     assert!(
         Credentials {
             insecure_plain: true,
             ..Default::default()
         }
-        .allow_plain([192, 0, 2, 1].into())
+        .allows_plaintext([192, 0, 2, 1].into())
     );
 }
 
 /// Somebody between client and server, who does something to what the server says, or the client.
-fn between(
+fn spawn_proxy(
     server: &Address,
     tamper: impl FnOnce(TcpStream, TcpStream) + Send + 'static,
 ) -> (Address, JoinHandle<()>) {
-    let listener = TcpListener::bind((HERE, 0)).unwrap();
+    let listener = TcpListener::bind((LOCALHOST, 0)).unwrap();
     let address = Address::from(listener.local_addr().unwrap());
     let server = server.to_string();
     let thread = std::thread::spawn(move || {
@@ -326,7 +345,7 @@ fn between(
 }
 
 /// Passes on what one says, changed by `change`, until it ends; tells the other one of the end.
-fn pass(mut from: TcpStream, mut to: TcpStream, mut change: impl FnMut(&mut Vec<u8>)) {
+fn forward(mut from: TcpStream, mut to: TcpStream, mut change: impl FnMut(&mut Vec<u8>)) {
     let mut part = [0; 4096];
     loop {
         match from.read(&mut part) {
@@ -348,22 +367,22 @@ fn pass(mut from: TcpStream, mut to: TcpStream, mut change: impl FnMut(&mut Vec<
 fn relay(
     client: &TcpStream,
     server: &TcpStream,
-    of_client: impl FnMut(&mut Vec<u8>) + Send + 'static,
-    of_server: impl FnMut(&mut Vec<u8>) + Send + 'static,
+    from_client: impl FnMut(&mut Vec<u8>) + Send + 'static,
+    from_server: impl FnMut(&mut Vec<u8>) + Send + 'static,
 ) {
     let copy = |stream: &TcpStream| stream.try_clone().unwrap();
     let (from, to) = (copy(client), copy(server));
-    let other = std::thread::spawn(move || pass(from, to, of_client));
-    pass(copy(server), copy(client), of_server);
+    let other = std::thread::spawn(move || forward(from, to, from_client));
+    forward(copy(server), copy(client), from_server);
     other.join().unwrap();
 }
 
 #[test]
-fn flipped_bits_end_the_handshake_wherever_they_are() {
-    let realm = Realm::new();
-    let (server, client) = (realm.machine("server"), realm.machine("client"));
+fn bit_flips_fail_the_handshake() {
+    let ca = TestCa::new();
+    let (server, client) = (ca.machine("server"), ca.machine("client"));
     // In the hello, in its random number, in the key share, in what is enciphered, and in each direction.
-    for (at, of_server) in [
+    for (at, from_server) in [
         (5, false),
         (20, false),
         (120, false),
@@ -372,7 +391,7 @@ fn flipped_bits_end_the_handshake_wherever_they_are() {
         (400, true),
     ] {
         let (address, served) = serve(server.clone());
-        let (address, proxy) = between(&address, move |client, server| {
+        let (address, proxy) = spawn_proxy(&address, move |client, server| {
             let flip = |wanted: bool| {
                 let mut seen = 0;
                 move |bytes: &mut Vec<u8>| {
@@ -386,30 +405,30 @@ fn flipped_bits_end_the_handshake_wherever_they_are() {
                     seen += bytes.len();
                 }
             };
-            relay(&client, &server, flip(!of_server), flip(of_server));
+            relay(&client, &server, flip(!from_server), flip(from_server));
         });
-        let error = join(&address, &client).unwrap_err();
+        let error = connect_as(&address, &client).unwrap_err();
         let is_clear = matches!(
             error,
             ConnectError::Tls { .. } | ConnectError::Rejected { .. }
         );
-        assert!(is_clear, "{at} {of_server}: {error:?}");
+        assert!(is_clear, "{at} {from_server}: {error:?}");
         assert!(!matches!(served.join().unwrap(), Ok(Progress::Accepted)));
         proxy.join().unwrap();
     }
 }
 
 #[test]
-fn a_session_that_was_recorded_is_no_use_to_whoever_repeats_it() {
-    let realm = Realm::new();
-    let (server, client) = (realm.machine("server"), realm.machine("client"));
+fn replayed_session_is_rejected() {
+    let ca = TestCa::new();
+    let (server, client) = (ca.machine("server"), ca.machine("client"));
     let (address, served) = serve(server.clone());
     let (record, recorded) = std::sync::mpsc::channel();
-    let (address, proxy) = between(&address, move |client, server| {
-        let keep = move |bytes: &mut Vec<u8>| record.send(bytes.clone()).unwrap();
-        relay(&client, &server, keep, |_| {});
+    let (address, proxy) = spawn_proxy(&address, move |client, server| {
+        let recorder = move |bytes: &mut Vec<u8>| record.send(bytes.clone()).unwrap();
+        relay(&client, &server, recorder, |_| {});
     });
-    drop(join(&address, &client).unwrap());
+    drop(connect_as(&address, &client).unwrap());
     assert!(matches!(served.join().unwrap(), Ok(Progress::Accepted)));
     proxy.join().unwrap();
     // The same words, to the same server, from somebody without keys.
@@ -420,14 +439,14 @@ fn a_session_that_was_recorded_is_no_use_to_whoever_repeats_it() {
             break;
         }
     }
-    let served = served_while_draining(replay, served);
+    let served = drain_and_join(replay, served);
     assert!(
         matches!(served, Err(NetError::Tls(TlsError::Tampered))),
         "{served:?}"
     );
 }
 
-fn served_while_draining(
+fn drain_and_join(
     mut stream: TcpStream,
     served: JoinHandle<Result<Progress, NetError>>,
 ) -> Result<Progress, NetError> {
@@ -437,11 +456,11 @@ fn served_while_draining(
 }
 
 #[test]
-fn a_record_that_comes_twice_ends_the_connection() {
+fn duplicated_record_fails_the_connection() {
     let (mut from, to) = pair(1 << 20);
     // The bytes of one message, sent by hand a second time behind the socket's back.
-    let spy = socket_of(&to);
-    from.queue(&Anything("pay 100")).unwrap();
+    let spy = raw_socket(&to);
+    from.queue(&TestMessage("pay 100")).unwrap();
     from.flush().unwrap();
     let mut seen = [0; 1000];
     let count = loop {
@@ -452,15 +471,15 @@ fn a_record_that_comes_twice_ends_the_connection() {
             Err(error) => panic!("{error}"),
         }
     };
-    let mut hand = socket_of(&from);
-    hand.write_all(&seen[..count]).unwrap();
+    let mut raw = raw_socket(&from);
+    raw.write_all(&seen[..count]).unwrap();
     let mut to = to;
-    let mut heard = Vec::new();
+    let mut messages = Vec::new();
     let error = loop {
-        to.wait(PATIENCE).unwrap();
+        to.wait(TIMEOUT).unwrap();
         let received = to.receive();
-        while let Ok(Some(Anything(text))) = to.next::<Anything<String>>() {
-            heard.push(text);
+        while let Ok(Some(TestMessage(text))) = to.next::<TestMessage<String>>() {
+            messages.push(text);
         }
         if let Err(error) = received {
             break error;
@@ -470,21 +489,21 @@ fn a_record_that_comes_twice_ends_the_connection() {
         matches!(error, NetError::Tls(TlsError::Tampered)),
         "{error:?}"
     );
-    assert!(heard.len() <= 1, "{heard:?}");
+    assert!(messages.len() <= 1, "{messages:?}");
 }
 
 #[test]
-fn whoever_answers_in_plain_words_gets_none() {
-    let realm = Realm::new();
-    let client = realm.machine("client");
+fn client_never_downgrades_to_plaintext() {
+    let ca = TestCa::new();
+    let client = ca.machine("client");
     // A proxy that leaves TLS away would answer as a server does that has no keys.
     let (address, served) = serve(Credentials::default());
-    let error = join(&address, &client).unwrap_err();
-    let why = Rejection::NoKeys;
-    assert!(matches!(error, ConnectError::Rejected { why: found, .. } if found == why));
+    let error = connect_as(&address, &client).unwrap_err();
+    let reason = Rejection::TlsUnavailable;
+    assert!(matches!(error, ConnectError::Rejected { reason: found, .. } if found == reason));
     assert!(matches!(served.join().unwrap(), Ok(Progress::Rejected(_))));
     // Or with the words of a page server, in the hope that the client goes on without TLS.
-    let listener = TcpListener::bind((HERE, 0)).unwrap();
+    let listener = TcpListener::bind((LOCALHOST, 0)).unwrap();
     let address = Address::from(listener.local_addr().unwrap());
     let fake = std::thread::spawn(move || {
         let mut connection = connection(listener.accept().unwrap().0, HANDSHAKE_BYTES_MAX);
@@ -494,13 +513,13 @@ fn whoever_answers_in_plain_words_gets_none() {
             nonce: [1; 16],
             proof: None,
         };
-        connection.wait(PATIENCE).unwrap();
+        connection.wait(TIMEOUT).unwrap();
         connection.queue(&hello).unwrap();
-        connection.refuse(PATIENCE);
+        connection.close_gracefully(TIMEOUT);
     });
-    let error = join(&address, &client).unwrap_err();
+    let error = connect_as(&address, &client).unwrap_err();
     assert!(
-        is_tls(&error, |why| matches!(why, TlsError::NotTls)),
+        is_tls_error(&error, |reason| matches!(reason, TlsError::NotTls)),
         "{error:?}"
     );
     fake.join().unwrap();
@@ -509,40 +528,42 @@ fn whoever_answers_in_plain_words_gets_none() {
 /// Somebody has keys that the client trusts, and passes on what it says to the true server: the secret
 /// tells that there are two connections.
 #[test]
-fn a_proof_of_the_secret_cannot_be_passed_on_to_another_connection() {
-    let realm = Realm::new();
+fn secret_proof_cannot_be_relayed_to_another_connection() {
+    let ca = TestCa::new();
     let secret = Some(Secret::new("a secret of good length").unwrap());
     let with_secret = |name| Credentials {
         secret: secret.clone(),
-        ..realm.machine(name)
+        ..ca.machine(name)
     };
     let (address, served) = serve(with_secret("server"));
-    let thief = realm.issue("thief", &[HERE], 10).unwrap();
-    let (address, proxy) = between(&address, move |client, server| {
+    let attacker_keys = ca.issue("thief", &[LOCALHOST], 10).unwrap();
+    let (address, proxy) = spawn_proxy(&address, move |client, server| {
         let mut client = connection(client, HANDSHAKE_BYTES_MAX);
         let mut server = connection(server, HANDSHAKE_BYTES_MAX);
         server
-            .protect(Session::client(&thief, HERE).unwrap())
+            .start_tls(Session::client(&attacker_keys, LOCALHOST).unwrap())
             .unwrap();
         server.flush().unwrap();
-        while client.begins_tls().is_none() {
-            client.wait(PATIENCE).unwrap();
+        while client.peer_starts_tls().is_none() {
+            client.wait(TIMEOUT).unwrap();
             client.receive().unwrap();
         }
-        client.protect(Session::server(&thief).unwrap()).unwrap();
-        let hello: ClientHello = said(&mut client, &mut server).unwrap();
+        client
+            .start_tls(Session::server(&attacker_keys).unwrap())
+            .unwrap();
+        let hello: ClientHello = next_message(&mut client, &mut server).unwrap();
         server.queue(&hello).unwrap();
-        let answer: ServerFrame = said(&mut server, &mut client).unwrap();
+        let answer: ServerFrame = next_message(&mut server, &mut client).unwrap();
         client.queue(&answer).unwrap();
-        let proof: Option<ClientProof> = said(&mut client, &mut server);
+        let proof: Option<ClientProof> = next_message(&mut client, &mut server);
         assert!(proof.is_none(), "the client saw the trick first");
     });
-    let error = join(&address, &with_secret("client")).unwrap_err();
+    let error = connect_as(&address, &with_secret("client")).unwrap_err();
     assert!(
         matches!(
             error,
             ConnectError::Rejected {
-                why: Rejection::Secret,
+                reason: Rejection::BadSecret,
                 ..
             }
         ),
@@ -553,7 +574,7 @@ fn a_proof_of_the_secret_cannot_be_passed_on_to_another_connection() {
 }
 
 /// The next message of one of two, while both are driven.
-fn said<M: plurix_wire::frame::Message + serde::de::DeserializeOwned>(
+fn next_message<M: plurix_wire::frame::Message + serde::de::DeserializeOwned>(
     from: &mut Connection,
     other: &mut Connection,
 ) -> Option<M> {
@@ -569,14 +590,14 @@ fn said<M: plurix_wire::frame::Message + serde::de::DeserializeOwned>(
 }
 
 #[test]
-fn a_connection_that_is_cut_is_lost_like_any_other() {
+fn truncated_connection_is_reported_as_closed() {
     let (from, mut to) = pair(1000);
     // Without a word, and in the midst of a record.
-    let mut hand = socket_of(&from);
-    hand.write_all(&[23, 3, 3, 1, 0, 42]).unwrap();
-    drop((hand, from));
+    let mut raw = raw_socket(&from);
+    raw.write_all(&[23, 3, 3, 1, 0, 42]).unwrap();
+    drop((raw, from));
     let error = loop {
-        to.wait(PATIENCE).unwrap();
+        to.wait(TIMEOUT).unwrap();
         if let Err(error) = to.receive() {
             break error;
         }

@@ -12,17 +12,17 @@ pub(super) const LINE_BYTES: usize = 64;
 /// One line.
 #[plain]
 #[repr(C, align(64))]
-struct Line([u8; LINE_BYTES]);
+struct CacheLine([u8; LINE_BYTES]);
 
 /// Allocates `bytes` bytes, rounded up to whole lines; what is in them is left open.
 pub(super) fn allocate(tx: &mut Transaction<'_>, bytes: usize) -> Result<u64> {
-    let lines = tx.alloc_slice_unset::<Line>(bytes.div_ceil(LINE_BYTES))?;
+    let lines = tx.alloc_slice_uninit::<CacheLine>(bytes.div_ceil(LINE_BYTES))?;
     Ok(lines.offset())
 }
 
 /// Allocates `bytes` bytes of zeros, rounded up to whole lines.
 pub(super) fn allocate_zeroed(tx: &mut Transaction<'_>, bytes: usize) -> Result<u64> {
-    let lines = tx.alloc_slice::<Line>(bytes.div_ceil(LINE_BYTES))?;
+    let lines = tx.alloc_slice::<CacheLine>(bytes.div_ceil(LINE_BYTES))?;
     Ok(lines.offset())
 }
 
@@ -34,7 +34,7 @@ pub(super) fn free(
     what: &'static str,
 ) -> Result<()> {
     let lines = bytes.div_ceil(LINE_BYTES) as u64;
-    tx.free(Ptr::<[Line]>::slice_at(offset, lines))
+    tx.free(Ptr::<[CacheLine]>::slice_at(offset, lines))
         .or_corrupt(what)
 }
 

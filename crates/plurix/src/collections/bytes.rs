@@ -132,7 +132,7 @@ macro_rules! contents {
 
             /// Keeps the first `kept` bytes and puts `bytes` behind them.
             fn write(self, tx: &mut Transaction<'_>, kept: usize, bytes: &[u8]) -> Result<()> {
-                let header = self.header(tx)?.with(tx, kept as u64, bytes)?;
+                let header = self.header(tx)?.splice_tail(tx, kept as u64, bytes)?;
                 *tx.get_mut(self.inner())? = header;
                 Ok(())
             }
@@ -213,25 +213,25 @@ impl Header {
     }
 
     /// The header of the first `kept` bytes with `bytes` behind them, which are written.
-    fn with(mut self, tx: &mut Transaction<'_>, kept: u64, bytes: &[u8]) -> Result<Self> {
+    fn splice_tail(mut self, tx: &mut Transaction<'_>, kept: u64, bytes: &[u8]) -> Result<Self> {
         self.length = kept;
         let length = kept.saturating_add(bytes.len() as u64);
         if length > self.capacity {
-            self = self.grown(tx, length)?;
+            self = self.grow(tx, length)?;
         }
         if !bytes.is_empty() {
-            let behind = Ptr::slice_at(self.at.wrapping_add(kept), bytes.len() as u64);
-            tx.set_slice(behind, bytes).or_corrupt(WHAT)?;
+            let tail = Ptr::slice_at(self.at.wrapping_add(kept), bytes.len() as u64);
+            tx.set_slice(tail, bytes).or_corrupt(WHAT)?;
         }
         self.length = length;
         Ok(self)
     }
 
     /// The contents in a block that has room for `length`, and at least twice the room of before.
-    fn grown(self, tx: &mut Transaction<'_>, length: u64) -> Result<Self> {
+    fn grow(self, tx: &mut Transaction<'_>, length: u64) -> Result<Self> {
         let contents = self.read(tx)?.to_vec();
         let capacity = length.max(self.capacity.saturating_mul(2));
-        let block = tx.alloc_slice_unset::<u8>(capacity.max(CAPACITY_MIN) as usize)?;
+        let block = tx.alloc_slice_uninit::<u8>(capacity.max(CAPACITY_MIN) as usize)?;
         if let Some(kept) = block.range(0..contents.len()) {
             tx.set_slice(kept, &contents)?;
         }

@@ -1,6 +1,6 @@
 //! A counter that any number of stations add to without a conflict.
 
-use super::stripes::{self, Stripes};
+use super::striped_sum::{self, Stripes};
 use super::{check_fingerprint, handle};
 use crate::error::Result;
 use crate::plain;
@@ -48,27 +48,27 @@ impl Counter {
         Self::make(tx, header)
     }
 
-    /// Adds `change`, modulo 2^64.
-    pub fn add(self, tx: &mut Transaction<'_>, change: i64) -> Result<()> {
+    /// Adds `delta`, modulo 2^64.
+    pub fn add(self, tx: &mut Transaction<'_>, delta: i64) -> Result<()> {
         let stripes = self.stripes(tx)?;
-        stripes::add(tx, stripes, change)
+        striped_sum::add(tx, stripes, delta)
     }
 
     /// The sum of all that was added.
     pub fn get(self, tx: &Transaction<'_>) -> Result<i64> {
-        stripes::sum(tx, self.stripes(tx)?)
+        striped_sum::sum(tx, self.stripes(tx)?)
     }
 
     /// Makes it zero; conflicts with everybody who adds.
     pub fn reset(self, tx: &mut Transaction<'_>) -> Result<()> {
         let stripes = self.stripes(tx)?;
-        stripes::reset(tx, stripes)
+        striped_sum::reset(tx, stripes)
     }
 
     /// Frees it.
     pub fn destroy(self, tx: &mut Transaction<'_>) -> Result<()> {
         let stripes = self.stripes(tx)?;
-        stripes::destroy(tx, stripes)?;
+        striped_sum::destroy(tx, stripes)?;
         tx.get_mut(self.inner())?.fingerprint = 0;
         tx.free(self.inner())
     }

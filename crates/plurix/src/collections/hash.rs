@@ -16,26 +16,26 @@ const SEEDS: [u64; 4] = [
 pub(super) fn hash(bytes: &[u8]) -> u64 {
     let length = bytes.len() as u64;
     let (low, high) = if length <= 8 {
-        (short(bytes), length)
+        (load_short(bytes), length)
     } else if length <= 16 {
         let end = bytes.len() - 8;
         (word(bytes, 0), word(bytes, end).rotate_left(32) ^ length)
     } else {
-        long(bytes)
+        mix_long(bytes)
     };
     fold(fold(low ^ SEEDS[0], high ^ SEEDS[1]) ^ SEEDS[2], SEEDS[3])
 }
 
 /// Up to eight bytes as a number.
 #[inline]
-fn short(bytes: &[u8]) -> u64 {
+fn load_short(bytes: &[u8]) -> u64 {
     let mut word = [0; 8];
     word[..bytes.len()].copy_from_slice(bytes);
     u64::from_le_bytes(word)
 }
 
 /// Words of more than 16 bytes; the last two overlap those before them.
-fn long(bytes: &[u8]) -> (u64, u64) {
+fn mix_long(bytes: &[u8]) -> (u64, u64) {
     let mut state = bytes.len() as u64;
     let (mut at, end) = (0, bytes.len() - 16);
     while at < end {
@@ -47,7 +47,7 @@ fn long(bytes: &[u8]) -> (u64, u64) {
 
 #[inline]
 fn word(bytes: &[u8], at: usize) -> u64 {
-    short(&bytes[at..at + 8])
+    load_short(&bytes[at..at + 8])
 }
 
 #[inline]

@@ -65,7 +65,7 @@ impl<const N: usize> InlineString<N> {
     }
 
     /// Its bytes, whatever they are.
-    fn text(&self) -> &[u8] {
+    fn raw_bytes(&self) -> &[u8] {
         &self.bytes[..usize::from(self.length).min(N)]
     }
 }
@@ -76,7 +76,7 @@ impl<const N: usize> Plain for InlineString<N> {
 
 impl<const N: usize> Key for InlineString<N> {
     type Query<'q> = &'q str;
-    const OWNS: bool = false;
+    const OWNS_MEMORY: bool = false;
 
     #[inline]
     fn hash_of(query: &str) -> u64 {
@@ -84,12 +84,12 @@ impl<const N: usize> Key for InlineString<N> {
     }
 
     fn hash(&self, _: &Transaction<'_>) -> Result<u64> {
-        Ok(hash::hash(self.text()))
+        Ok(hash::hash(self.raw_bytes()))
     }
 
     #[inline]
-    fn is(&self, _: &Transaction<'_>, query: &str) -> Result<bool> {
-        Ok(self.text() == query.as_bytes())
+    fn matches(&self, _: &Transaction<'_>, query: &str) -> Result<bool> {
+        Ok(self.raw_bytes() == query.as_bytes())
     }
 
     fn store(_: &mut Transaction<'_>, query: &str) -> Result<Self> {
@@ -104,7 +104,7 @@ impl<const N: usize> Key for InlineString<N> {
 /// By bytes, as `str` does.
 impl<const N: usize> OrderedKey for InlineString<N> {
     fn compare(&self, _: &Transaction<'_>, query: &str) -> Result<Ordering> {
-        Ok(self.text().cmp(query.as_bytes()))
+        Ok(self.raw_bytes().cmp(query.as_bytes()))
     }
 }
 
@@ -125,7 +125,7 @@ impl<const N: usize> Default for InlineString<N> {
 
 impl<const N: usize> PartialEq for InlineString<N> {
     fn eq(&self, other: &Self) -> bool {
-        self.text() == other.text()
+        self.raw_bytes() == other.raw_bytes()
     }
 }
 
@@ -139,18 +139,18 @@ impl<const N: usize> PartialOrd for InlineString<N> {
 
 impl<const N: usize> Ord for InlineString<N> {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.text().cmp(other.text())
+        self.raw_bytes().cmp(other.raw_bytes())
     }
 }
 
 impl<const N: usize> fmt::Display for InlineString<N> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&String::from_utf8_lossy(self.text()))
+        f.write_str(&String::from_utf8_lossy(self.raw_bytes()))
     }
 }
 
 impl<const N: usize> fmt::Debug for InlineString<N> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&*String::from_utf8_lossy(self.text()), f)
+        fmt::Debug::fmt(&*String::from_utf8_lossy(self.raw_bytes()), f)
     }
 }

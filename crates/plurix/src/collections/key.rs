@@ -19,7 +19,7 @@ pub trait Key: Plain {
     /// What a key is looked up by, inserted from, and removed by.
     type Query<'q>: Copy;
     /// Whether [`release`](Self::release) has anything to do.
-    const OWNS: bool;
+    const OWNS_MEMORY: bool;
 
     /// The hash of the key that `query` means.
     fn hash_of(query: Self::Query<'_>) -> u64;
@@ -28,7 +28,7 @@ pub trait Key: Plain {
     fn hash(&self, tx: &Transaction<'_>) -> Result<u64>;
 
     /// Whether this is the key that `query` means.
-    fn is(&self, tx: &Transaction<'_>, query: Self::Query<'_>) -> Result<bool>;
+    fn matches(&self, tx: &Transaction<'_>, query: Self::Query<'_>) -> Result<bool>;
 
     /// The key that `query` means, to be stored. It may take memory, which is its own.
     fn store(tx: &mut Transaction<'_>, query: Self::Query<'_>) -> Result<Self>;
@@ -60,7 +60,7 @@ pub trait PlainKey: Plain {}
 
 impl<K: PlainKey> Key for K {
     type Query<'q> = K;
-    const OWNS: bool = false;
+    const OWNS_MEMORY: bool = false;
 
     #[inline]
     fn hash_of(query: K) -> u64 {
@@ -73,7 +73,7 @@ impl<K: PlainKey> Key for K {
     }
 
     #[inline]
-    fn is(&self, _: &Transaction<'_>, query: K) -> Result<bool> {
+    fn matches(&self, _: &Transaction<'_>, query: K) -> Result<bool> {
         Ok(self.as_bytes() == query.as_bytes())
     }
 

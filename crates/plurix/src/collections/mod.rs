@@ -29,7 +29,7 @@ mod key;
 mod map;
 mod queue;
 mod str;
-mod stripes;
+mod striped_sum;
 mod vec;
 
 pub use btree::{BTreeHeader, BTreeRange, HeapBTreeMap};
@@ -82,9 +82,9 @@ impl Transaction<'_> {
         if let Some(found) = self.find_root(name)? {
             return Ok(C::from_ptr(found));
         }
-        let made = C::create(self)?;
-        self.set_root(name, made.as_ptr())?;
-        Ok(made)
+        let created = C::create(self)?;
+        self.set_root(name, created.as_ptr())?;
+        Ok(created)
     }
 }
 
@@ -243,13 +243,13 @@ fn check_fingerprint(found: u64, expected: u64, what: &'static str) -> Result<()
     if found == expected {
         Ok(())
     } else {
-        Err(other_layout(what))
+        Err(layout_mismatch(what))
     }
 }
 
 #[cold]
 #[inline(never)]
-fn other_layout(what: &'static str) -> Error {
+fn layout_mismatch(what: &'static str) -> Error {
     let name = what.to_owned();
-    ErrorKind::LayoutDiffers { name }.into()
+    ErrorKind::LayoutMismatch { name }.into()
 }

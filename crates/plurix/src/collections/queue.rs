@@ -42,7 +42,7 @@ struct End {
     fingerprint: u64,
     segment: u64,
     /// How many elements have ever passed.
-    passed: u64,
+    position: u64,
     unused: [u64; 5],
 }
 
@@ -83,14 +83,14 @@ handle!(
 );
 
 /// A filled slot: where its value is.
-struct Found<T: Plain> {
+struct FilledSlot<T: Plain> {
     segment: u64,
     value: Ptr<T>,
 }
 
 impl<T: Plain> HeapQueue<T> {
     /// Bytes from a slot's mark to its value.
-    const VALUE_AT: usize = {
+    const VALUE_OFFSET: usize = {
         assert!(size_of::<T>() > 0, "a value in the heap has bytes");
         assert!(align_of::<T>() <= LINE_BYTES, "values are aligned to lines");
         if align_of::<T>() > size_of::<u64>() {
@@ -100,7 +100,8 @@ impl<T: Plain> HeapQueue<T> {
         }
     };
     /// Bytes from one slot to the next.
-    const STRIDE: usize = (Self::VALUE_AT + size_of::<T>()).next_multiple_of(Self::VALUE_AT);
+    const STRIDE: usize =
+        (Self::VALUE_OFFSET + size_of::<T>()).next_multiple_of(Self::VALUE_OFFSET);
     /// Slots of a segment.
     const SLOTS: u64 = {
         let fit = (SEGMENT_BYTES - LINE_BYTES) / Self::STRIDE;
@@ -118,7 +119,7 @@ impl<T: Plain> HeapQueue<T> {
         let end = End {
             fingerprint: Self::FINGERPRINT,
             segment: blocks::allocate_zeroed(tx, Self::BYTES)?,
-            passed: 0,
+            position: 0,
             unused: [0; 5],
         };
         let inner = Inner {
@@ -132,19 +133,20 @@ impl<T: Plain> HeapQueue<T> {
     pub fn push(self, tx: &mut Transaction<'_>, value: T) -> Result<()> {
         let End {
             mut segment,
-            passed,
+            position,
             ..
         } = self.end(tx, self.tail())?;
-        if passed > 0 && passed.is_multiple_of(Self::SLOTS) {
-            let made = blocks::allocate_zeroed(tx, Self::BYTES)?;
-            tx.set(Ptr::at(segment), made).or_corrupt(WHAT)?;
-            segment = made;
+        if position > 0 && position.is_multiple_of(Self::SLOTS) {
+            let new_segment = blocks::allocate_zeroed(tx, Self::BYTES)?;
+            tx.set(Ptr::at(segment), new_segment).or_corrupt(WHAT)?;
+            segment = new_segment;
         }
-        let slot = Self::slot(segment, passed)?;
+        let slot = Self::slot(segment, position)?;
         tx.set(Self::value(slot)?, value).or_corrupt(WHAT)?;
-        tx.set(Ptr::at(slot), mark(passed)).or_corrupt(WHAT)?;
+        tx.set(Ptr::at(slot), slot_marker(position))
+            .or_corrupt(WHAT)?;
         let tail = tx.get_mut(self.tail())?;
-        (tail.segment, tail.passed) = (segment, passed.wrapping_add(1));
+        (tail.segment, tail.position) = (segment, position.wrapping_add(1));
         Ok(())
     }
 
@@ -161,7 +163,7 @@ impl<T: Plain> HeapQueue<T> {
     /// Removes the first element; `None` if there is none.
     pub fn pop(self, tx: &mut Transaction<'_>) -> Result<Option<T>> {
         let head = self.end(tx, self.head())?;
-        let Some(found) = Self::find(tx, head.segment, head.passed)? else {
+        let Some(found) = Self::find(tx, head.segment, head.position)? else {
             return Ok(None);
         };
         let value = *tx.get(found.value).or_corrupt(WHAT)?;
@@ -169,7 +171,7 @@ impl<T: Plain> HeapQueue<T> {
             blocks::free(tx, head.segment, Self::BYTES, WHAT)?;
         }
         let end = tx.get_mut(self.head())?;
-        (end.segment, end.passed) = (found.segment, head.passed.wrapping_add(1));
+        (end.segment, end.position) = (found.segment, head.position.wrapping_add(1));
         Ok(Some(value))
     }
 
@@ -214,17 +216,17 @@ impl<T: Plain> HeapQueue<T> {
     /// assert_eq!(job, None);
     /// # Ok::<_, plurix::Error>(())
     /// ```
-    pub fn pop_wait_for(self, tx: &mut Transaction<'_>, limit: Duration) -> Result<Option<T>> {
+    pub fn pop_wait_for(self, tx: &mut Transaction<'_>, timeout: Duration) -> Result<Option<T>> {
         match self.pop(tx)? {
-            None if !tx.has_timed_out() => Err(tx.wait_for_change_for(limit)),
+            None if !tx.has_timed_out() => Err(tx.wait_for_change_for(timeout)),
             found => Ok(found),
         }
     }
 
     /// Removes up to `limit` elements, in order.
-    pub fn drain(self, tx: &mut Transaction<'_>, limit: usize) -> Result<Vec<T>> {
+    pub fn drain(self, tx: &mut Transaction<'_>, max_count: usize) -> Result<Vec<T>> {
         let mut values = Vec::new();
-        while values.len() < limit {
+        while values.len() < max_count {
             let Some(value) = self.pop(tx)? else {
                 break;
             };
@@ -236,7 +238,7 @@ impl<T: Plain> HeapQueue<T> {
     /// The first element, which stays.
     pub fn peek<'t>(self, tx: &'t Transaction<'_>) -> Result<Option<&'t T>> {
         let head = self.end(tx, self.head())?;
-        let value = Self::find(tx, head.segment, head.passed)?.map(|found| found.value);
+        let value = Self::find(tx, head.segment, head.position)?.map(|found| found.value);
         value.map(|at| tx.get(at).or_corrupt(WHAT)).transpose()
     }
 
@@ -253,12 +255,12 @@ impl<T: Plain> HeapQueue<T> {
 
     /// How many elements were ever pushed.
     pub fn pushed(self, tx: &Transaction<'_>) -> Result<u64> {
-        Ok(self.end(tx, self.tail())?.passed)
+        Ok(self.end(tx, self.tail())?.position)
     }
 
     /// How many were ever removed.
     pub fn popped(self, tx: &Transaction<'_>) -> Result<u64> {
-        Ok(self.end(tx, self.head())?.passed)
+        Ok(self.end(tx, self.head())?.position)
     }
 
     /// All elements, in order; they stay.
@@ -268,8 +270,8 @@ impl<T: Plain> HeapQueue<T> {
             tx,
             queue: self,
             segment: head.segment,
-            passed: head.passed,
-            left: blocks::blocks_max(tx, Self::STRIDE),
+            position: head.position,
+            remaining: blocks::blocks_max(tx, Self::STRIDE),
         })
     }
 
@@ -278,15 +280,15 @@ impl<T: Plain> HeapQueue<T> {
         let tail = self.end(tx, self.tail())?;
         let head = self.end(tx, self.head())?;
         let mut segment = head.segment;
-        let mut left = blocks::blocks_max(tx, Self::BYTES);
+        let mut remaining = blocks::blocks_max(tx, Self::BYTES);
         while segment != tail.segment {
             let next = *tx.get(Ptr::<u64>::at(segment)).or_corrupt(WHAT)?;
             blocks::free(tx, segment, Self::BYTES, WHAT)?;
-            left = left.checked_sub(1).or_corrupt(WHAT)?;
+            remaining = remaining.checked_sub(1).or_corrupt(WHAT)?;
             segment = next;
         }
         let end = tx.get_mut(self.head())?;
-        (end.segment, end.passed) = (tail.segment, tail.passed);
+        (end.segment, end.position) = (tail.segment, tail.position);
         Ok(())
     }
 
@@ -302,20 +304,20 @@ impl<T: Plain> HeapQueue<T> {
         tx.free(self.inner()).or_corrupt(WHAT)
     }
 
-    /// The slot of element `passed`, if it is filled; `segment` has it, or ends before it.
+    /// The slot of element `position`, if it is filled; `segment` has it, or ends before it.
     #[inline]
-    fn find(tx: &Transaction<'_>, segment: u64, passed: u64) -> Result<Option<Found<T>>> {
+    fn find(tx: &Transaction<'_>, segment: u64, position: u64) -> Result<Option<FilledSlot<T>>> {
         let mut segment = segment;
-        if passed > 0 && passed.is_multiple_of(Self::SLOTS) {
+        if position > 0 && position.is_multiple_of(Self::SLOTS) {
             segment = *tx.get(Ptr::<u64>::at(segment)).or_corrupt(WHAT)?;
             if segment == 0 {
                 return Ok(None);
             }
         }
-        let slot = Self::slot(segment, passed)?;
+        let slot = Self::slot(segment, position)?;
         match *tx.get(Ptr::<u64>::at(slot)).or_corrupt(WHAT)? {
             0 => Ok(None),
-            found if found == mark(passed) => Ok(Some(Found {
+            found if found == slot_marker(position) => Ok(Some(FilledSlot {
                 segment,
                 value: Self::value(slot)?,
             })),
@@ -338,21 +340,21 @@ impl<T: Plain> HeapQueue<T> {
         Ptr::at(self.0.saturating_add(size_of::<End>() as u64))
     }
 
-    /// Where the slot of element `passed` begins in its segment.
-    fn slot(segment: u64, passed: u64) -> Result<u64> {
-        let within = LINE_BYTES as u64 + passed % Self::SLOTS * Self::STRIDE as u64;
+    /// Where the slot of element `position` begins in its segment.
+    fn slot(segment: u64, position: u64) -> Result<u64> {
+        let within = LINE_BYTES as u64 + position % Self::SLOTS * Self::STRIDE as u64;
         segment.checked_add(within).or_corrupt(WHAT)
     }
 
     fn value(slot: u64) -> Result<Ptr<T>> {
-        let value = slot.checked_add(Self::VALUE_AT as u64);
+        let value = slot.checked_add(Self::VALUE_OFFSET as u64);
         value.map(Ptr::at).or_corrupt(WHAT)
     }
 }
 
-/// The mark of the slot of element `passed`: never zero, and no other element's.
-fn mark(passed: u64) -> u64 {
-    passed.wrapping_add(1).max(1)
+/// The mark of the slot of element `position`: never zero, and no other element's.
+fn slot_marker(position: u64) -> u64 {
+    position.wrapping_add(1).max(1)
 }
 
 /// The elements of a [`HeapQueue`] in order; made by [`HeapQueue::iter`]. After an error it ends.
@@ -361,18 +363,18 @@ pub struct QueueIter<'t, 's, T: Plain> {
     tx: &'t Transaction<'s>,
     queue: HeapQueue<T>,
     segment: u64,
-    passed: u64,
+    position: u64,
     /// More elements than these are in no heap.
-    left: u64,
+    remaining: u64,
 }
 
 impl<'t, T: Plain> QueueIter<'t, '_, T> {
-    fn step(&mut self) -> Result<Option<&'t T>> {
-        let Some(found) = HeapQueue::<T>::find(self.tx, self.segment, self.passed)? else {
+    fn try_next(&mut self) -> Result<Option<&'t T>> {
+        let Some(found) = HeapQueue::<T>::find(self.tx, self.segment, self.position)? else {
             return Ok(None);
         };
-        self.left = self.left.checked_sub(1).or_corrupt(WHAT)?;
-        (self.segment, self.passed) = (found.segment, self.passed.wrapping_add(1));
+        self.remaining = self.remaining.checked_sub(1).or_corrupt(WHAT)?;
+        (self.segment, self.position) = (found.segment, self.position.wrapping_add(1));
         self.tx.get(found.value).map(Some).or_corrupt(WHAT)
     }
 }
@@ -384,10 +386,10 @@ impl<'t, T: Plain> Iterator for QueueIter<'t, '_, T> {
         if self.queue.is_null() {
             return None;
         }
-        let step = self.step();
-        if step.is_err() {
+        let result = self.try_next();
+        if result.is_err() {
             self.queue = HeapQueue::null();
         }
-        step.transpose()
+        result.transpose()
     }
 }

@@ -79,7 +79,7 @@ impl HeapStr {
 
 impl Key for HeapStr {
     type Query<'q> = &'q str;
-    const OWNS: bool = true;
+    const OWNS_MEMORY: bool = true;
 
     fn hash_of(query: &str) -> u64 {
         hash::hash(query.as_bytes())
@@ -89,9 +89,9 @@ impl Key for HeapStr {
         Ok(self.hash)
     }
 
-    fn is(&self, tx: &Transaction<'_>, query: &str) -> Result<bool> {
-        let may_be = self.bytes as usize == query.len() && self.prefix == prefix(query);
-        Ok(may_be && self.as_bytes(tx)? == query.as_bytes())
+    fn matches(&self, tx: &Transaction<'_>, query: &str) -> Result<bool> {
+        let may_match = self.bytes as usize == query.len() && self.prefix == prefix(query);
+        Ok(may_match && self.as_bytes(tx)? == query.as_bytes())
     }
 
     fn store(tx: &mut Transaction<'_>, query: &str) -> Result<Self> {

@@ -5,7 +5,7 @@ mod team;
 use std::fmt;
 
 use plurix_memory::AccessError;
-pub use plurix_wire::message::SessionRefusal;
+pub use plurix_wire::message::SessionRejection;
 use plurix_wire::{CommitNumber, Generation};
 
 use plurix_net::ConnectError;
@@ -60,7 +60,7 @@ pub enum ErrorKind {
     },
     /// A slice was written with one of another length.
     #[error("a slice of {expected} was set from one of {found}")]
-    LengthDiffers {
+    LengthMismatch {
         /// Length of the slice in the heap.
         expected: usize,
         /// Length of the slice given.
@@ -78,7 +78,7 @@ pub enum ErrorKind {
     },
     /// Too many keys of a map have the same hash.
     #[error("{keys} keys of a map have the same hash; change what the keys are made of")]
-    KeysCollide {
+    HashCollision {
         /// How many there are.
         keys: usize,
     },
@@ -117,7 +117,7 @@ pub enum ErrorKind {
     NoSuchRoot(String),
     /// A name is empty or too long.
     #[error("'{name}' is no name; names have 1 to {limit} bytes")]
-    BadName {
+    InvalidName {
         /// The name.
         name: String,
         /// The limit, in bytes.
@@ -127,7 +127,7 @@ pub enum ErrorKind {
     #[error(
         "'{name}' has another layout in the heap than in this program; it was made by other code"
     )]
-    LayoutDiffers {
+    LayoutMismatch {
         /// The root or activity.
         name: String,
     },
@@ -135,12 +135,12 @@ pub enum ErrorKind {
     #[error("activity '{0}' is not registered in this program")]
     NotRegistered(String),
     /// An activity ended with an error.
-    #[error("activity '{name}' failed: {why}")]
-    ActivityFailed {
+    #[error("activity '{name}' failed: {reason}")]
+    TaskFailed {
         /// The activity.
         name: String,
         /// What it answered.
-        why: String,
+        reason: String,
     },
     /// A sink did not take an entry of an outbox.
     #[error("entry {number} of outbox '{outbox}' was not delivered: {source}")]
@@ -154,14 +154,14 @@ pub enum ErrorKind {
     },
     /// A sink remembers entries that were never pushed.
     #[error(
-        "the sink of outbox '{outbox}' has entry {newest}, and {pushed} were pushed; it belongs to \
+        "the sink of outbox '{outbox}' has entry {last_number}, and {pushed} were pushed; it belongs to \
          another heap, give this one a sink of its own"
     )]
-    ForeignSink {
+    SinkMismatch {
         /// The outbox.
         outbox: String,
         /// The newest entry that the sink has.
-        newest: u64,
+        last_number: u64,
         /// How many entries the outbox had so far.
         pushed: u64,
     },
@@ -210,10 +210,10 @@ pub enum ErrorKind {
     NothingToWaitFor,
     /// The page server could not take a checkpoint; those before it, and the heap, are as they were.
     #[error("no checkpoint was taken: {0}")]
-    NoCheckpoint(String),
+    CheckpointFailed(String),
     /// The page server did not [discard](crate::Station::discard) memory in time.
     #[error("the page server did not release unused memory: {0}; try again later")]
-    NotDiscarded(String),
+    DiscardFailed(String),
     /// The page server's log has had no room for a while.
     #[error("the page server's log is full; make room on its disk and try again")]
     LogFull,
@@ -223,26 +223,28 @@ pub enum ErrorKind {
     )]
     OutcomeUnknown,
     /// Answered commits were lost since this handle joined, be they among those that it has seen or not.
-    #[error("the heap was rolled back to {cut} (generation {generation}); open a new station")]
+    #[error(
+        "the heap was rolled back to {rollback_point} (generation {generation}); open a new station"
+    )]
     RolledBack {
         /// The new generation.
         generation: Generation,
         /// Where it began.
-        cut: CommitNumber,
+        rollback_point: CommitNumber,
     },
     /// The page server wants no session with this station.
     #[error("the page server refuses this station: {0}")]
-    Refused(SessionRefusal),
+    Refused(SessionRejection),
     /// No page server can be reached.
     #[error(transparent)]
     Connect(#[from] ConnectError),
     /// No page server could be reached for too long.
-    #[error("the page server has been gone for {seconds} s: {last}")]
-    Gone {
+    #[error("the page server has been gone for {seconds} s: {last_error}")]
+    ServerUnreachable {
         /// How long.
         seconds: u64,
         /// The last attempt.
-        last: Box<dyn std::error::Error + Send + Sync>,
+        last_error: Box<dyn std::error::Error + Send + Sync>,
     },
     /// The station cannot reserve as much address space as the heap needs.
     #[error(
@@ -267,7 +269,7 @@ pub enum ErrorKind {
     },
     /// Another worker of this station has a slice with some of the same bytes.
     #[error(transparent)]
-    Lent(AccessError),
+    AlreadyBorrowed(AccessError),
     /// A team cannot begin or go on.
     #[error(transparent)]
     Team(Box<TeamError>),
@@ -301,7 +303,7 @@ impl Error {
     /// The error of following a link inside `what`.
     #[cold]
     #[inline(never)]
-    fn of_link(self, what: &'static str) -> Self {
+    fn into_corruption(self, what: &'static str) -> Self {
         use ErrorKind::{InvalidFree, Misaligned, Null, OutOfBounds};
         match self.kind() {
             Null | OutOfBounds { .. } | Misaligned { .. } | InvalidFree { .. } => corrupt(what),
@@ -311,9 +313,9 @@ impl Error {
 }
 
 /// Whether an error says something of the station rather than of the work that met it.
-pub(crate) fn is_of_station(kind: &ErrorKind) -> bool {
-    if let ErrorKind::Team(why) = kind {
-        return matches!(**why, TeamError::Fenced | TeamError::Excluded { .. });
+pub(crate) fn is_station_error(kind: &ErrorKind) -> bool {
+    if let ErrorKind::Team(reason) = kind {
+        return matches!(**reason, TeamError::Fenced | TeamError::Excluded { .. });
     }
     matches!(
         kind,
@@ -322,7 +324,7 @@ pub(crate) fn is_of_station(kind: &ErrorKind) -> bool {
             | ErrorKind::RolledBack { .. }
             | ErrorKind::Refused(_)
             | ErrorKind::Connect(_)
-            | ErrorKind::Gone { .. }
+            | ErrorKind::ServerUnreachable { .. }
             | ErrorKind::LogFull
             | ErrorKind::System(_)
             | ErrorKind::Interrupted
@@ -347,7 +349,7 @@ pub(crate) trait OrCorrupt<T> {
 impl<T> OrCorrupt<T> for Result<T> {
     #[inline]
     fn or_corrupt(self, what: &'static str) -> Self {
-        self.map_err(|error| error.of_link(what))
+        self.map_err(|error| error.into_corruption(what))
     }
 }
 
@@ -371,7 +373,7 @@ impl From<AccessError> for ErrorKind {
             AccessError::OutOfBounds { offset, length } => Self::OutOfBounds { offset, length },
             AccessError::Misaligned { offset, align } => Self::Misaligned { offset, align },
             AccessError::Overlap { first, second } => Self::Overlap { first, second },
-            lent @ AccessError::Lent { .. } => Self::Lent(lent),
+            borrowed @ AccessError::AlreadyBorrowed { .. } => Self::AlreadyBorrowed(borrowed),
             // Missing pages are fetched before an access error is answered.
             _ => Self::Restart,
         }

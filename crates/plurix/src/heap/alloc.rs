@@ -3,8 +3,8 @@
 use plurix_wire::PAGE_BYTES;
 
 use super::Allocator;
-use super::classes::{CLASS_BYTES, SLAB_HEADER_BYTES, Shape, capacity};
-use super::runs::{PageEntry, Taken, offset_of, state};
+use super::buddy::{Extent, PageEntry, offset_of, state};
+use super::size_classes::{AllocRequest, CLASS_BYTES, SLAB_HEADER_BYTES, capacity};
 use crate::error::{ErrorKind, Result, corrupt};
 use crate::plain::Plain;
 use crate::ptr::{Pointee, Ptr};
@@ -15,14 +15,14 @@ use crate::transaction::Transaction;
 enum Block {
     /// One of a slab, at this offset.
     Small(u64),
-    Run(Taken),
+    Extent(Extent),
 }
 
 impl Block {
     fn offset(self) -> u64 {
         match self {
             Self::Small(offset) => offset,
-            Self::Run(taken) => offset_of(taken.first),
+            Self::Extent(extent) => offset_of(extent.first),
         }
     }
 }
@@ -34,7 +34,7 @@ impl Transaction<'_> {
     /// # Errors
     /// [`ErrorKind::OutOfMemory`] if there is no room; the transaction can go on.
     pub fn alloc<T: Plain>(&mut self, value: T) -> Result<Ptr<T>> {
-        let ptr = Ptr::at(self.allocate(shape::<T>(1)?)?.offset());
+        let ptr = Ptr::at(self.allocate(request_for::<T>(1)?)?.offset());
         self.set(ptr, value)?;
         Ok(ptr)
     }
@@ -48,18 +48,18 @@ impl Transaction<'_> {
         if count == 0 {
             return Ok(empty_slice());
         }
-        let shape = shape::<T>(count)?;
-        let block = self.allocate(shape)?;
+        let request = request_for::<T>(count)?;
+        let block = self.allocate(request)?;
         match block {
-            Block::Small(offset) => self.zero(offset, shape.bytes)?,
-            Block::Run(taken) => self.zero_run(taken, shape.bytes)?,
+            Block::Small(offset) => self.zero(offset, request.bytes)?,
+            Block::Extent(extent) => self.zero_extent(extent, request.bytes)?,
         }
         Ok(Ptr::slice_at(block.offset(), count as u64))
     }
 
     /// Makes a slice of `count` values, at least one, that are whatever lay there before: for who writes
     /// each of them before reading it.
-    pub(crate) fn alloc_slice_unset<T: Plain>(&mut self, count: usize) -> Result<Ptr<[T]>> {
+    pub(crate) fn alloc_slice_uninit<T: Plain>(&mut self, count: usize) -> Result<Ptr<[T]>> {
         let ptr = self.reserve_slice(count)?;
         self.prefetch(ptr);
         Ok(ptr)
@@ -74,7 +74,7 @@ impl Transaction<'_> {
         if count == 0 {
             return Ok(empty_slice());
         }
-        let block = self.allocate(shape::<T>(count)?)?;
+        let block = self.allocate(request_for::<T>(count)?)?;
         Ok(Ptr::slice_at(block.offset(), count as u64))
     }
 
@@ -83,7 +83,7 @@ impl Transaction<'_> {
         if values.is_empty() {
             return Ok(empty_slice());
         }
-        let ptr = self.alloc_slice_unset(values.len())?;
+        let ptr = self.alloc_slice_uninit(values.len())?;
         self.set_slice(ptr, values)?;
         Ok(ptr)
     }
@@ -109,29 +109,29 @@ impl Transaction<'_> {
 
     /// Frees a value whose type is known only by its size and alignment, in bytes.
     pub(crate) fn free_untyped(&mut self, offset: u64, bytes: u64, align: usize) -> Result<()> {
-        if Allocator::new(self).release(offset, Shape { bytes, align })? {
+        if Allocator::new(self).release(offset, AllocRequest { bytes, align })? {
             Ok(())
         } else {
             Err(ErrorKind::InvalidFree { offset, bytes }.into())
         }
     }
 
-    fn allocate(&mut self, shape: Shape) -> Result<Block> {
-        let bytes = shape.bytes;
-        let block = Allocator::new(self).allocate(shape)?;
+    fn allocate(&mut self, request: AllocRequest) -> Result<Block> {
+        let bytes = request.bytes;
+        let block = Allocator::new(self).allocate(request)?;
         block.ok_or_else(|| ErrorKind::OutOfMemory { bytes }.into())
     }
 }
 
 impl Allocator<'_, '_> {
     /// Allocates a block of `shape`; `None` if there is no room.
-    fn allocate(&mut self, shape: Shape) -> Result<Option<Block>> {
-        let (block, bytes) = if let Some(class) = shape.class() {
-            let block = self.take_block(class)?.map(Block::Small);
+    fn allocate(&mut self, request: AllocRequest) -> Result<Option<Block>> {
+        let (block, bytes) = if let Some(class) = request.class() {
+            let block = self.alloc_block(class)?.map(Block::Small);
             (block, i64::from(CLASS_BYTES[class]))
         } else {
-            let pages = shape.pages();
-            let block = self.take_run(pages)?.map(Block::Run);
+            let pages = request.pages();
+            let block = self.alloc_extent(pages)?.map(Block::Extent);
             (block, offset_of(pages as u32) as i64)
         };
         if block.is_some() {
@@ -141,14 +141,14 @@ impl Allocator<'_, '_> {
     }
 
     /// Frees the block of `shape` at `offset`; false if there is none.
-    fn release(&mut self, offset: u64, shape: Shape) -> Result<bool> {
+    fn release(&mut self, offset: u64, request: AllocRequest) -> Result<bool> {
         let page = offset / PAGE_BYTES as u64;
         if !self.geometry.contains(page, 1) {
             return Ok(false);
         }
         let (page, within) = (page as u32, (offset % PAGE_BYTES as u64) as usize);
         let entry = *self.entry(page)?;
-        let (released, bytes) = if let Some(class) = shape.class() {
+        let (released, bytes) = if let Some(class) = request.class() {
             let bytes = usize::from(CLASS_BYTES[class]);
             if entry.state != state::SLAB || usize::from(entry.kind) != class {
                 return Ok(false);
@@ -159,17 +159,17 @@ impl Allocator<'_, '_> {
             if !at.is_multiple_of(bytes) || at / bytes >= capacity(class) {
                 return Ok(false);
             }
-            (self.give_block_of(page, class, at / bytes)?, bytes as i64)
+            (self.free_block(page, class, at / bytes)?, bytes as i64)
         } else {
-            let pages = shape.pages();
+            let pages = request.pages();
             let whole = within == 0 && u64::from(entry.pages) == pages;
-            if entry.state != state::RUN || !whole {
+            if entry.state != state::EXTENT || !whole {
                 return Ok(false);
             }
             if !self.geometry.contains(u64::from(page), pages) {
                 return Err(corrupt("page map"));
             }
-            self.give_pages(page, entry.pages)?;
+            self.free_pages(page, entry.pages)?;
             (true, offset_of(entry.pages) as i64)
         };
         if released {
@@ -179,32 +179,32 @@ impl Allocator<'_, '_> {
     }
 
     /// Takes pages for a large block; `None` if there is no room.
-    fn take_run(&mut self, pages: u64) -> Result<Option<Taken>> {
+    fn alloc_extent(&mut self, pages: u64) -> Result<Option<Extent>> {
         if pages > self.geometry.pages() {
             return Ok(None);
         }
-        let mut taken = self.take_pages(pages)?;
-        if taken.is_none() && self.reclaim()? {
-            taken = self.take_pages(pages)?;
+        let mut extent = self.alloc_pages(pages)?;
+        if extent.is_none() && self.reclaim()? {
+            extent = self.alloc_pages(pages)?;
         }
-        if let Some(taken) = taken {
-            *self.entry_mut(taken.first)? = PageEntry {
-                state: state::RUN,
+        if let Some(extent) = extent {
+            *self.entry_mut(extent.first)? = PageEntry {
+                state: state::EXTENT,
                 pages: pages as u32,
                 ..PageEntry::default()
             };
         }
-        Ok(taken)
+        Ok(extent)
     }
 }
 
 /// The shape of `count` values.
-fn shape<T: Plain>(count: usize) -> Result<Shape> {
+fn request_for<T: Plain>(count: usize) -> Result<AllocRequest> {
     const { assert!(size_of::<T>() > 0, "a value in the heap has bytes") };
     let bytes = (count as u64).checked_mul(size_of::<T>() as u64);
     let bytes = bytes.ok_or(ErrorKind::OutOfMemory { bytes: u64::MAX })?;
     let align = align_of::<T>();
-    Ok(Shape { bytes, align })
+    Ok(AllocRequest { bytes, align })
 }
 
 /// A slice without values takes no room, but its pointer is not null.

@@ -4,10 +4,10 @@
 use plurix_wire::PAGE_BYTES;
 use serde::Serialize;
 
-use super::classes::{CLASS_BYTES, CLASSES, capacity};
+use super::buddy::{ORDER_MAX, PageEntry, dirty_range_of, entry_at, free_list, offset_of, state};
 use super::layout::{Geometry, STRIPES};
-use super::names;
-use super::runs::{ORDER_MAX, PageEntry, entry_at, free_list, offset_of, state, written_of};
+use super::roots;
+use super::size_classes::{CLASS_BYTES, CLASSES, capacity};
 use super::slab::{Slab, idle, partial};
 use super::usage::{Usage, usage};
 use crate::error::{OrCorrupt as _, Result, corrupt};
@@ -27,9 +27,9 @@ pub struct HeapReport {
     /// Pages cut into small blocks.
     pub slabs: u64,
     /// Large blocks, each a run of pages.
-    pub runs: u64,
+    pub extents: u64,
     /// Blocks of free pages.
-    pub free_runs: u64,
+    pub free_blocks: u64,
     /// Pages that arenas keep for their next slabs.
     pub idle_pages: u64,
     /// Names in the directory.
@@ -38,14 +38,14 @@ pub struct HeapReport {
 
 /// Compares all that the heap's management says of itself.
 pub(crate) fn check(tx: &Transaction<'_>) -> Result<HeapReport> {
-    let mut census = Census::of_map(tx)?;
-    census.compare_lists(tx)?;
-    census.report(tx)
+    let mut inventory = Inventory::from_page_map(tx)?;
+    inventory.compare_lists(tx)?;
+    inventory.report(tx)
 }
 
 /// What the page map and the slabs' headers say.
 #[derive(Default)]
-struct Census {
+struct Inventory {
     /// (order, page) of each free block.
     free: Vec<(u32, u32)>,
     /// (arena, page) of each idle page.
@@ -58,37 +58,37 @@ struct Census {
     blocks: u64,
     bytes: u64,
     slabs: u64,
-    runs: u64,
+    extents: u64,
 }
 
-impl Census {
+impl Inventory {
     /// Walks the map from end to end, so that no page is counted twice or left out.
-    fn of_map(tx: &Transaction<'_>) -> Result<Self> {
+    fn from_page_map(tx: &Transaction<'_>) -> Result<Self> {
         let geometry = Geometry::of(tx.pages.len());
-        let mut census = Self {
+        let mut inventory = Self {
             empty: vec![0; STRIPES],
             ..Self::default()
         };
         let mut page = geometry.first;
         while page < geometry.end {
             let entry = *tx.get(entry_at(page as u32))?;
-            let pages = census.add(tx, page as u32, &entry)?;
+            let pages = inventory.add(tx, page as u32, &entry)?;
             if !geometry.contains(page, pages) {
                 return Err(corrupt("page map"));
             }
             page += pages;
         }
-        Ok(census)
+        Ok(inventory)
     }
 
     /// Counts what begins at `page`; returns its length in pages.
     fn add(&mut self, tx: &Transaction<'_>, page: u32, entry: &PageEntry) -> Result<u64> {
         match entry.state {
             state::FREE => self.add_free(tx, page, entry),
-            state::RUN => {
+            state::EXTENT => {
                 let pages = u64::from(entry.pages);
-                check_inside(tx, page, pages)?;
-                self.runs += 1;
+                check_extent_interior(tx, page, pages)?;
+                self.extents += 1;
                 self.blocks += 1;
                 self.bytes += offset_of(entry.pages);
                 Ok(pages)
@@ -112,7 +112,7 @@ impl Census {
         if order > ORDER_MAX || !page.is_multiple_of(1 << order) {
             return Err(corrupt("page map"));
         }
-        written_of(tx, page, order)?;
+        dirty_range_of(tx, page, order)?;
         let pages = 1 << order;
         let geometry = Geometry::of(tx.pages.len());
         let buddy = page ^ (1 << order);
@@ -130,8 +130,8 @@ impl Census {
     fn add_slab(&mut self, tx: &Transaction<'_>, page: u32, entry: &PageEntry) -> Result<()> {
         let (arena, class) = (arena_of(entry)?, usize::from(entry.kind));
         let slab = tx.get(slab_at(page))?;
-        let agrees = usize::from(slab.class) == class && usize::from(slab.arena) == arena;
-        if class >= CLASSES || !agrees {
+        let is_consistent = usize::from(slab.class) == class && usize::from(slab.arena) == arena;
+        if class >= CLASSES || !is_consistent {
             return Err(corrupt("slab"));
         }
         let used: u32 = slab.bitmap.iter().map(|word| word.count_ones()).sum();
@@ -161,22 +161,22 @@ impl Census {
         for order in 0..=ORDER_MAX {
             let (list, before) = (tx.get(free_list(order))?, free.len());
             let what = "list of free pages";
-            follow(tx, list.first, entry_at, what, |previous, page, entry| {
+            walk_list(tx, list.first, entry_at, what, |previous, page, entry| {
                 free.push((order, page));
-                let is_sound = entry.previous == previous && free.len() <= self.free.len();
-                is_sound.then_some(entry.next)
+                let is_valid = entry.previous == previous && free.len() <= self.free.len();
+                is_valid.then_some(entry.next)
             })?;
             if list.count != (free.len() - before) as u64 {
                 return Err(corrupt(what));
             }
         }
-        same(&mut free, &mut self.free, "list of free pages")?;
+        check_same_set(&mut free, &mut self.free, "list of free pages")?;
 
         let (mut idle_pages, mut slabs) = (Vec::new(), Vec::new());
         for arena in 0..STRIPES {
             let (list, before) = (tx.get(idle(arena))?, idle_pages.len());
             let what = "list of idle pages";
-            follow(tx, list.first, entry_at, what, |_, page, entry| {
+            walk_list(tx, list.first, entry_at, what, |_, page, entry| {
                 idle_pages.push((arena, page));
                 (idle_pages.len() <= self.idle.len()).then_some(entry.next)
             })?;
@@ -186,16 +186,16 @@ impl Census {
             }
             for class in 0..CLASSES {
                 let (first, what) = (tx.get(partial(arena, class))?.first, "list of slabs");
-                follow(tx, first, slab_at, what, |previous, page, slab| {
+                walk_list(tx, first, slab_at, what, |previous, page, slab| {
                     slabs.push((arena, class, page));
-                    let is_alone = slab.previous == 0 && slab.next == 0;
-                    let is_sound = slab.previous == previous && (slab.used > 0 || is_alone);
-                    (is_sound && slabs.len() <= self.partial.len()).then_some(slab.next)
+                    let is_only_slab = slab.previous == 0 && slab.next == 0;
+                    let is_valid = slab.previous == previous && (slab.used > 0 || is_only_slab);
+                    (is_valid && slabs.len() <= self.partial.len()).then_some(slab.next)
                 })?;
             }
         }
-        same(&mut idle_pages, &mut self.idle, "list of idle pages")?;
-        same(&mut slabs, &mut self.partial, "list of slabs")
+        check_same_set(&mut idle_pages, &mut self.idle, "list of idle pages")?;
+        check_same_set(&mut slabs, &mut self.partial, "list of slabs")
     }
 
     fn report(self, tx: &Transaction<'_>) -> Result<HeapReport> {
@@ -207,33 +207,33 @@ impl Census {
         Ok(HeapReport {
             usage,
             slabs: self.slabs,
-            runs: self.runs,
-            free_runs: self.free.len() as u64,
+            extents: self.extents,
+            free_blocks: self.free.len() as u64,
             idle_pages: self.idle.len() as u64,
-            roots: names::roots(tx)?.len() as u64,
+            roots: roots(tx)?.len() as u64,
         })
     }
 }
 
-/// Follows a list of pages: `step` is given the page before, the page, and what is `at` it, and returns the next
+/// Follows a list of pages: `visit` is given the page before, the page, and what is `at` it, and returns the next
 /// one if all is as it should be.
-fn follow<T: Plain>(
+fn walk_list<T: Plain>(
     tx: &Transaction<'_>,
     first: u32,
     at: fn(u32) -> Ptr<T>,
     what: &'static str,
-    mut step: impl FnMut(u32, u32, &T) -> Option<u32>,
+    mut visit: impl FnMut(u32, u32, &T) -> Option<u32>,
 ) -> Result<()> {
     let (mut previous, mut page) = (0, first);
     while page != 0 {
-        let next = step(previous, page, tx.get(at(page)).or_corrupt(what)?);
+        let next = visit(previous, page, tx.get(at(page)).or_corrupt(what)?);
         (previous, page) = (page, next.or_corrupt(what)?);
     }
     Ok(())
 }
 
 /// Checks that nothing begins inside a run.
-fn check_inside(tx: &Transaction<'_>, first: u32, pages: u64) -> Result<()> {
+fn check_extent_interior(tx: &Transaction<'_>, first: u32, pages: u64) -> Result<()> {
     let (mut page, end) = (u64::from(first) + 1, u64::from(first) + pages);
     if pages == 0 || end > Geometry::of(tx.pages.len()).end {
         return Err(corrupt("page map"));
@@ -263,7 +263,7 @@ fn slab_at(page: u32) -> Ptr<Slab> {
     Ptr::at(offset_of(page))
 }
 
-fn same<T: Ord>(found: &mut [T], expected: &mut [T], what: &'static str) -> Result<()> {
+fn check_same_set<T: Ord>(found: &mut [T], expected: &mut [T], what: &'static str) -> Result<()> {
     found.sort_unstable();
     expected.sort_unstable();
     if found == expected {

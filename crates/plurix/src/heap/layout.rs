@@ -13,14 +13,14 @@
 //! Every part is ordinary transactional data: a station that allocates takes part in the same
 //! validation as one that writes an account, and a commit that dies leaves no leak.
 
-use plurix_wire::{LINE_BYTES, PAGE_BYTES};
+use plurix_wire::{CACHE_LINE_BYTES, PAGE_BYTES};
 
 /// The superblock.
 pub(crate) const SUPERBLOCK: u64 = 64;
 /// The name directory.
 pub(crate) const NAMES: u64 = PAGE_BYTES as u64;
 /// The stripes of the activity queue.
-pub(crate) const ACTIVITIES: u64 = 2 * PAGE_BYTES as u64;
+pub(crate) const TASKS: u64 = 2 * PAGE_BYTES as u64;
 /// Bytes of one stripe.
 pub(crate) const STRIPE_BYTES: u64 = 512;
 /// Stripes, and arenas: stations beyond share them.
@@ -30,10 +30,10 @@ pub(crate) const ARENAS: u64 = 10 * PAGE_BYTES as u64;
 /// Bytes of one arena.
 pub(crate) const ARENA_BYTES: u64 = 1024;
 /// The heads of the lists of free page runs.
-pub(crate) const FREE_RUNS: u64 = 26 * PAGE_BYTES as u64;
+pub(crate) const FREE_LISTS: u64 = 26 * PAGE_BYTES as u64;
 /// Bytes from one such head to the next: stations that take runs of different orders touch
 /// different lines.
-pub(crate) const FREE_RUNS_STRIDE: u64 = LINE_BYTES as u64;
+pub(crate) const FREE_LIST_STRIDE: u64 = CACHE_LINE_BYTES as u64;
 /// The page map.
 pub(crate) const PAGE_MAP: u64 = 32 * PAGE_BYTES as u64;
 /// Bytes that the page map has for each page.
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_map_covers_every_page_and_ends_before_the_first_of_a_program() {
+    fn page_map_covers_heap_and_precedes_allocatable_pages() {
         for pages in [1, 33, 256, 257, 1 << 20, 1 << 28, 1 << 32] {
             let geometry = Geometry::of(pages * PAGE_BYTES as u64);
             let map_end = PAGE_MAP + pages * PAGE_ENTRY_BYTES;

@@ -23,29 +23,29 @@
 //! contradiction is [`Corrupt`](crate::ErrorKind::Corrupt).
 
 mod alloc;
+mod buddy;
 mod check;
-mod classes;
+mod dirty_range;
+mod inspect;
 pub(crate) mod layout;
-mod names;
-mod places;
-mod reach;
-mod runs;
-mod scrub;
+mod reachability;
+mod roots;
+mod size_classes;
 mod slab;
 mod superblock;
 mod usage;
-mod written;
+mod zero_fill;
 
 pub use check::HeapReport;
 pub(crate) use check::check;
-pub use names::Root;
-pub(crate) use names::roots;
-pub use places::{PageBlock, PageUse, Place};
-pub(crate) use places::{locate, page_map};
-pub(crate) use scrub::{OWN_BYTES_MAX, scrub};
+pub use inspect::{AddressInfo, PageSpan, PageUse};
+pub(crate) use inspect::{locate, page_map};
+pub use roots::Root;
+pub(crate) use roots::roots;
 pub(crate) use superblock::open;
 pub use usage::Usage;
 pub(crate) use usage::usage;
+pub(crate) use zero_fill::{INLINE_ZEROING_BYTES_MAX, zero_fill};
 
 use crate::transaction::Transaction;
 use layout::Geometry;

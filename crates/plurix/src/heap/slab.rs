@@ -13,12 +13,12 @@
 //! A block is freed into its slab, whosever arena that is in. Only when memory runs out are other
 //! arenas' slabs and idle pages used.
 
-use plurix_wire::canary::{self, Canary};
+use plurix_wire::mutant::{self, Mutant};
 
 use super::Allocator;
-use super::classes::{CLASS_BYTES, CLASSES, SLAB_HEADER_BYTES, capacity};
+use super::buddy::{PageEntry, offset_of, state};
 use super::layout::{ARENA_BYTES, ARENAS, STRIPES};
-use super::runs::{PageEntry, offset_of, state};
+use super::size_classes::{CLASS_BYTES, CLASSES, SLAB_HEADER_BYTES, capacity};
 use crate::error::{OrCorrupt as _, Result, corrupt};
 use crate::plain;
 use crate::ptr::Ptr;
@@ -39,7 +39,7 @@ const _: () = assert!(PARTIAL + CLASSES as u64 * PARTIAL_STRIDE <= ARENA_BYTES);
 
 /// The pages of an arena without a block.
 #[plain]
-pub(super) struct Idle {
+pub(super) struct IdlePages {
     /// The first page that belongs to no slab, the others follow by the map; 0 for none.
     pub(super) first: u32,
     /// How many such pages there are.
@@ -51,7 +51,7 @@ pub(super) struct Idle {
 
 /// The slabs of one class and arena that have room.
 #[plain]
-pub(super) struct Partial {
+pub(super) struct PartialList {
     /// The first of them; 0 for none.
     pub(super) first: u32,
 }
@@ -77,7 +77,7 @@ const _: () = assert!(size_of::<Slab>() == SLAB_HEADER_BYTES);
 
 impl Allocator<'_, '_> {
     /// Allocates a block of `class`; `None` if there is no room.
-    pub(super) fn take_block(&mut self, class: usize) -> Result<Option<u64>> {
+    pub(super) fn alloc_block(&mut self, class: usize) -> Result<Option<u64>> {
         let own = self.arena();
         let mut page = self.tx.get(partial(own, class))?.first;
         if page == 0 {
@@ -89,11 +89,11 @@ impl Allocator<'_, '_> {
                 },
             };
         }
-        self.take_from(page, class).map(Some)
+        self.alloc_from_slab(page, class).map(Some)
     }
 
     /// Frees block `index` of the slab at `page`; false if it is not allocated.
-    pub(super) fn give_block_of(&mut self, page: u32, class: usize, index: usize) -> Result<bool> {
+    pub(super) fn free_block(&mut self, page: u32, class: usize, index: usize) -> Result<bool> {
         let slab = self.slab_mut(page, class)?;
         let (word, bit) = (index / 64, 1 << (index % 64));
         if slab.bitmap[word] & bit == 0 {
@@ -107,7 +107,7 @@ impl Allocator<'_, '_> {
             self.link(page, arena, class)?;
         }
         if used == 0 {
-            self.empty(page, arena, class)?;
+            self.on_slab_empty(page, arena, class)?;
         }
         Ok(true)
     }
@@ -122,8 +122,8 @@ impl Allocator<'_, '_> {
                     self.retire_empty(arena, class)?;
                 }
             }
-            while let Some(page) = self.take_idle(arena)? {
-                self.give_pages(page, 1)?;
+            while let Some(page) = self.pop_idle(arena)? {
+                self.free_pages(page, 1)?;
                 any = true;
             }
         }
@@ -133,12 +133,12 @@ impl Allocator<'_, '_> {
     /// The arena of this station.
     #[inline]
     pub(super) fn arena(&self) -> usize {
-        self.tx.begun.arena % STRIPES
+        self.tx.start.arena % STRIPES
     }
 
     /// Takes the first free block of the slab at `page`.
     #[inline]
-    fn take_from(&mut self, page: u32, class: usize) -> Result<u64> {
+    fn alloc_from_slab(&mut self, page: u32, class: usize) -> Result<u64> {
         let capacity = capacity(class);
         let slab = self.slab_mut(page, class)?;
         let free = slab.bitmap.iter().position(|&word| word != u64::MAX);
@@ -147,7 +147,7 @@ impl Allocator<'_, '_> {
         if index >= capacity || slab.used as usize >= capacity {
             return Err(corrupt("slab"));
         }
-        if !canary::strikes(Canary::DoubleAlloc) {
+        if !mutant::triggers(Mutant::DoubleAlloc) {
             slab.bitmap[word] |= 1 << (index % 64);
         }
         slab.used += 1;
@@ -165,15 +165,15 @@ impl Allocator<'_, '_> {
     /// Makes an idle page of `arena` a slab; takes more pages if there is none. `None` if there are
     /// no more.
     fn new_slab(&mut self, arena: usize, class: usize) -> Result<Option<u32>> {
-        let mut page = self.take_idle(arena)?;
+        let mut page = self.pop_idle(arena)?;
         if page.is_none() {
             for pages in [SPAN_PAGES, 1] {
-                if let Some(taken) = self.take_pages(pages)? {
+                if let Some(extent) = self.alloc_pages(pages)? {
                     // The last first, so that they are used in ascending order.
-                    for page in (taken.first..taken.first + pages as u32).rev() {
-                        self.give_idle(page, arena)?;
+                    for page in (extent.first..extent.first + pages as u32).rev() {
+                        self.push_idle(page, arena)?;
                     }
-                    page = self.take_idle(arena)?;
+                    page = self.pop_idle(arena)?;
                     break;
                 }
             }
@@ -217,7 +217,7 @@ impl Allocator<'_, '_> {
     }
 
     /// The slab at `page` has no block any more: it stays if it is the only one on its list.
-    fn empty(&mut self, page: u32, arena: usize, class: usize) -> Result<()> {
+    fn on_slab_empty(&mut self, page: u32, arena: usize, class: usize) -> Result<()> {
         let slab = self.slab_mut(page, class)?;
         if slab.previous == 0 && slab.next == 0 {
             return self.count_empty(arena, 1);
@@ -238,13 +238,13 @@ impl Allocator<'_, '_> {
     fn retire(&mut self, page: u32, arena: usize, class: usize) -> Result<()> {
         self.unlink_slab(page, arena, class)?;
         if self.tx.get(idle(arena))?.count < IDLE_PAGES_MAX {
-            self.give_idle(page, arena)
+            self.push_idle(page, arena)
         } else {
-            self.give_pages(page, 1)
+            self.free_pages(page, 1)
         }
     }
 
-    fn give_idle(&mut self, page: u32, arena: usize) -> Result<()> {
+    fn push_idle(&mut self, page: u32, arena: usize) -> Result<()> {
         let list = self.tx.get_mut(idle(arena))?;
         let next = list.first;
         list.first = page;
@@ -258,7 +258,7 @@ impl Allocator<'_, '_> {
         Ok(())
     }
 
-    fn take_idle(&mut self, arena: usize) -> Result<Option<u32>> {
+    fn pop_idle(&mut self, arena: usize) -> Result<Option<u32>> {
         let page = self.tx.get(idle(arena))?.first;
         if page == 0 {
             return Ok(None);
@@ -293,27 +293,27 @@ impl Allocator<'_, '_> {
     }
 
     fn unlink_slab(&mut self, page: u32, arena: usize, class: usize) -> Result<()> {
-        let damaged = || corrupt("list of slabs");
+        let corrupt_list = || corrupt("list of slabs");
         let slab = self.slab_mut(page, class)?;
         let (previous, next) = (slab.previous, slab.next);
         (slab.previous, slab.next) = (0, 0);
         if next != 0 {
             let slab = self.slab_mut(next, class)?;
             if slab.previous != page {
-                return Err(damaged());
+                return Err(corrupt_list());
             }
             slab.previous = previous;
         }
         if previous != 0 {
             let slab = self.slab_mut(previous, class)?;
             if slab.next != page {
-                return Err(damaged());
+                return Err(corrupt_list());
             }
             slab.next = next;
         } else {
             let list = self.tx.get_mut(partial(arena, class))?;
             if list.first != page {
-                return Err(damaged());
+                return Err(corrupt_list());
             }
             list.first = next;
         }
@@ -325,11 +325,11 @@ impl Allocator<'_, '_> {
     #[inline]
     fn slab_mut(&mut self, page: u32, class: usize) -> Result<&mut Slab> {
         let entry = self.entry(page)?;
-        let (known, arena) = (entry.state == state::SLAB, entry.arena);
-        let known = known && usize::from(entry.kind) == class;
+        let (is_in_map, arena) = (entry.state == state::SLAB, entry.arena);
+        let is_in_map = is_in_map && usize::from(entry.kind) == class;
         let slab = self.tx.get_mut(Ptr::<Slab>::at(offset_of(page)))?;
-        let agrees = usize::from(slab.class) == class && slab.arena == arena;
-        if known && agrees && usize::from(arena) < STRIPES {
+        let is_consistent = usize::from(slab.class) == class && slab.arena == arena;
+        if is_in_map && is_consistent && usize::from(arena) < STRIPES {
             Ok(slab)
         } else {
             Err(corrupt("slab"))
@@ -338,12 +338,12 @@ impl Allocator<'_, '_> {
 }
 
 /// The pages of `arena` without a block.
-pub(super) fn idle(arena: usize) -> Ptr<Idle> {
+pub(super) fn idle(arena: usize) -> Ptr<IdlePages> {
     Ptr::at(ARENAS + arena as u64 * ARENA_BYTES + IDLE)
 }
 
 /// The slabs of `arena` and `class` that have room.
-pub(super) fn partial(arena: usize, class: usize) -> Ptr<Partial> {
+pub(super) fn partial(arena: usize, class: usize) -> Ptr<PartialList> {
     let list = PARTIAL + class as u64 * PARTIAL_STRIDE;
     Ptr::at(ARENAS + arena as u64 * ARENA_BYTES + list)
 }

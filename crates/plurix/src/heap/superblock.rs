@@ -13,7 +13,7 @@ const MAGIC: u64 = u64::from_le_bytes(*b"PLURIXHP");
 /// Raised whenever the heap's own structures change their meaning.
 const FORMAT: u64 = 1;
 
-const WHERE: Ptr<Superblock> = Ptr::at(SUPERBLOCK);
+const SUPERBLOCK_PTR: Ptr<Superblock> = Ptr::at(SUPERBLOCK);
 
 #[plain]
 #[derive(PartialEq, Eq)]
@@ -37,14 +37,14 @@ pub(crate) fn open(tx: &mut Transaction<'_>) -> Result<()> {
         heap_bytes,
         first_page: geometry.first,
     };
-    let superblock = *tx.get(WHERE)?;
+    let superblock = *tx.get(SUPERBLOCK_PTR)?;
     if superblock == expected {
         return Ok(());
     }
     if superblock.magic != 0 {
         // What is not a heap of Plurix has no format; the number zero was never given out.
-        let known = superblock.magic == MAGIC;
-        let found = if known { superblock.format } else { 0 };
+        let has_magic = superblock.magic == MAGIC;
+        let found = if has_magic { superblock.format } else { 0 };
         if found == FORMAT {
             return Err(corrupt("superblock"));
         }
@@ -55,6 +55,6 @@ pub(crate) fn open(tx: &mut Transaction<'_>) -> Result<()> {
         let bytes = (geometry.first + 1) * PAGE_BYTES as u64;
         return Err(ErrorKind::OutOfMemory { bytes }.into());
     }
-    *tx.get_mut(WHERE)? = expected;
-    Allocator::new(tx).lay_out()
+    *tx.get_mut(SUPERBLOCK_PTR)? = expected;
+    Allocator::new(tx).init_free_lists()
 }

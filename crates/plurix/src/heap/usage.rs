@@ -6,8 +6,8 @@
 use serde::Serialize;
 
 use super::Allocator;
+use super::buddy::{ORDER_MAX, free_list};
 use super::layout::{ARENA_BYTES, ARENAS, Geometry, STRIPES};
-use super::runs::{ORDER_MAX, free_list};
 use super::slab::idle;
 use crate::error::{OrCorrupt as _, Result, corrupt};
 use crate::plain;

@@ -12,7 +12,7 @@
 //! That it may hand over one entry beside its successor, nobody outside of the sink can prevent; a
 //! sink that both can reach must let one in at a time, as [`Journal`](super::Journal) does.
 
-use plurix_wire::canary::{self, Canary};
+use plurix_wire::mutant::{self, Mutant};
 
 use super::queue::{self, Batch};
 use super::{Entry, Sink};
@@ -32,7 +32,7 @@ impl Station {
     /// Hands over the entries of an outbox to `take`, in order and outside of any transaction, once
     /// each is durable, and removes them; until there are none. Where nothing was ever pushed, there
     /// are none. Waits for the page server's disk, not for new entries: for these,
-    /// [`wait_for_news`](Self::wait_for_news).
+    /// [`wait_for_update`](Self::wait_for_update).
     ///
     /// The first station that delivers an outbox claims it, until its life ends or it
     /// [gives the claim back](Self::release_outbox).
@@ -43,15 +43,15 @@ impl Station {
     pub fn deliver(
         &mut self,
         outbox: &str,
-        mut take: impl FnMut(&Entry) -> std::io::Result<()>,
+        mut on_entry: impl FnMut(&Entry) -> std::io::Result<()>,
     ) -> Result<Delivery> {
-        self.deliver_to(outbox, &mut take)
+        self.deliver_to(outbox, &mut on_entry)
     }
 
     /// [`deliver`](Self::deliver) to a sink that may remember what it has.
     ///
     /// # Errors
-    /// As [`deliver`](Self::deliver); [`ErrorKind::ForeignSink`] if the sink has more than was ever
+    /// As [`deliver`](Self::deliver); [`ErrorKind::SinkMismatch`] if the sink has more than was ever
     /// pushed.
     pub fn deliver_to(&mut self, outbox: &str, sink: &mut dyn Sink) -> Result<Delivery> {
         let mut delivered = 0;
@@ -62,22 +62,22 @@ impl Station {
             if batch.entries.is_empty() {
                 return Ok(Delivery::Done(delivered));
             }
-            if sink.newest() > batch.pushed {
-                return Err(ErrorKind::ForeignSink {
+            if sink.last_number() > batch.pushed {
+                return Err(ErrorKind::SinkMismatch {
                     outbox: outbox.to_owned(),
-                    newest: sink.newest(),
+                    last_number: sink.last_number(),
                     pushed: batch.pushed,
                 }
                 .into());
             }
-            if !canary::strikes(Canary::DeliverEarly) {
+            if !mutant::triggers(Mutant::DeliverEarly) {
                 self.wait_durable(batch.snapshot, None)?;
             }
-            let (taken, failure) = self.hand_over(&batch, sink);
-            if let Some(last) = taken {
-                let held =
+            let (accepted, failure) = self.deliver_batch(&batch, sink);
+            if let Some(last) = accepted {
+                let still_claimed =
                     self.transaction(|tx| queue::remove(tx, outbox, batch.claimer, last.number))?;
-                if held {
+                if still_claimed {
                     delivered += last.number - batch.entries[0].number + 1;
                 }
             }
@@ -99,28 +99,28 @@ impl Station {
 
     /// Hands over a batch, as long as the claim holds; returns the last entry that the sink has for
     /// certain, and at which number it failed, if it did.
-    fn hand_over<'b>(
+    fn deliver_batch<'b>(
         &self,
         batch: &'b Batch,
         sink: &mut dyn Sink,
     ) -> (Option<&'b Entry>, Option<(u64, std::io::Error)>) {
-        let mut taken = None;
+        let mut accepted = None;
         let mut failure = None;
         for entry in &batch.entries {
             if self.incarnation() != batch.claimer {
                 break;
             }
-            if entry.number > sink.newest()
-                && let Err(error) = sink.take(entry)
+            if entry.number > sink.last_number()
+                && let Err(error) = sink.accept(entry)
             {
                 failure = Some((entry.number, error));
                 break;
             }
-            taken = Some(entry);
+            accepted = Some(entry);
         }
-        match taken.map(|_| sink.settle()) {
+        match accepted.map(|_| sink.sync()) {
             Some(Err(error)) => (None, failure.or(Some((batch.entries[0].number, error)))),
-            Some(Ok(())) | None => (taken, failure),
+            Some(Ok(())) | None => (accepted, failure),
         }
     }
 }

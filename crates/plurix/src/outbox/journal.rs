@@ -38,7 +38,7 @@ const PREFIX_BYTES_MAX: u64 = 20 + 1 + 8 + 1 + 20 + 1;
 #[derive(Debug)]
 pub struct Journal {
     file: File,
-    newest: u64,
+    last_number: u64,
     /// Where its whole lines end.
     end: u64,
     /// There is something behind the end.
@@ -51,19 +51,19 @@ impl Journal {
     /// # Errors
     /// [`ErrorKind::WouldBlock`] if somebody else has it open; whatever the file system returns.
     pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {
-        let file = super::open(path.as_ref(), "is being delivered to")?;
+        let file = super::open_locked(path.as_ref(), "is being delivered to")?;
         let mut reader = BufReader::new(&file);
-        let (mut newest, mut end) = (0, 0);
-        while let Some((number, bytes)) = line(&mut reader)?
-            && (newest == 0 || number == newest + 1)
+        let (mut last_number, mut end) = (0, 0);
+        while let Some((number, bytes)) = read_record(&mut reader)?
+            && (last_number == 0 || number == last_number + 1)
         {
-            newest = number;
+            last_number = number;
             end += bytes;
         }
         let is_torn = file.metadata()?.len() > end;
         Ok(Self {
             file,
-            newest,
+            last_number,
             end,
             is_torn,
         })
@@ -71,7 +71,7 @@ impl Journal {
 
     /// Cuts off what a deliverer that died has left behind the last whole line. Only now: when the
     /// file was opened, it was not known to belong to this outbox.
-    fn cut(&mut self) -> io::Result<()> {
+    fn truncate_torn_tail(&mut self) -> io::Result<()> {
         if self.is_torn {
             self.file.set_len(self.end)?;
             self.is_torn = false;
@@ -81,67 +81,70 @@ impl Journal {
 }
 
 impl Sink for Journal {
-    fn newest(&self) -> u64 {
-        self.newest
+    fn last_number(&self) -> u64 {
+        self.last_number
     }
 
-    fn take(&mut self, entry: &Entry) -> io::Result<()> {
+    fn accept(&mut self, entry: &Entry) -> io::Result<()> {
         let Entry { number, content } = entry;
-        if self.newest > 0 && *number != self.newest + 1 {
-            let newest = self.newest;
-            let what = format!(
-                "the file ends with entry {newest}, and {number} comes next: those between were \
+        if self.last_number > 0 && *number != self.last_number + 1 {
+            let last_number = self.last_number;
+            let message = format!(
+                "the file ends with entry {last_number}, and {number} comes next: those between were \
                  delivered elsewhere; use the file that has them, or begin a new one"
             );
-            return Err(Error::new(ErrorKind::InvalidData, what));
+            return Err(Error::new(ErrorKind::InvalidData, message));
         }
-        self.cut()?;
-        let mut line = format!(
+        self.truncate_torn_tail()?;
+        let mut record = format!(
             "{number} {:08x} {} ",
             checksum(*number, content),
             content.len()
         )
         .into_bytes();
-        line.extend_from_slice(content);
-        line.push(b'\n');
+        record.extend_from_slice(content);
+        record.push(b'\n');
         // Until all of it is there, what is behind the end is no whole line.
         self.is_torn = true;
-        self.file.write_all_at(&line, self.end)?;
+        self.file.write_all_at(&record, self.end)?;
         self.is_torn = false;
-        self.newest = *number;
-        self.end += line.len() as u64;
+        self.last_number = *number;
+        self.end += record.len() as u64;
         Ok(())
     }
 
-    fn settle(&mut self) -> io::Result<()> {
-        self.cut()?;
+    fn sync(&mut self) -> io::Result<()> {
+        self.truncate_torn_tail()?;
         self.file.sync_all()
     }
 }
 
 /// The number of the next line, and its length in bytes; `None` if it is no whole one.
-fn line(reader: &mut impl io::BufRead) -> io::Result<Option<(u64, u64)>> {
+fn read_record(reader: &mut impl io::BufRead) -> io::Result<Option<(u64, u64)>> {
     let mut prefix = Vec::new();
     for _ in 0..3 {
-        let left = PREFIX_BYTES_MAX - prefix.len() as u64;
-        reader.by_ref().take(left).read_until(b' ', &mut prefix)?;
+        let remaining = PREFIX_BYTES_MAX - prefix.len() as u64;
+        reader
+            .by_ref()
+            .take(remaining)
+            .read_until(b' ', &mut prefix)?;
     }
-    let Some([number, crc, length]) = parse(&prefix) else {
+    let Some([number, crc, length]) = parse_prefix(&prefix) else {
         return Ok(None);
     };
     // What is not there is not made room for.
     let mut content = Vec::new();
     let wanted = length.saturating_add(1);
     reader.by_ref().take(wanted).read_to_end(&mut content)?;
-    let is_whole = content.len() as u64 == wanted && content.pop() == Some(b'\n');
-    if !is_whole || u64::from(checksum(number, &content)) != crc {
+    let is_complete = content.len() as u64 == wanted && content.pop() == Some(b'\n');
+    if !is_complete || u64::from(checksum(number, &content)) != crc {
         return Ok(None);
     }
     Ok(Some((number, prefix.len() as u64 + wanted)))
 }
 
 /// Number, checksum and length.
-fn parse(prefix: &[u8]) -> Option<[u64; 3]> {
+fn parse_prefix(prefix: &[u8]) -> Option<[u64; 3]> {
     let mut words = std::str::from_utf8(prefix)
         .ok()?
         .strip_suffix(' ')?
@@ -180,12 +183,12 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_as_documented() {
+    fn record_format_matches_documentation() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("journal");
         Journal::open(&path)
             .unwrap()
-            .take(&entry(17, b"paid 30"))
+            .accept(&entry(17, b"paid 30"))
             .unwrap();
         let crc = checksum(17, b"paid 30");
         let expected = format!("17 {crc:08x} 7 paid 30\n");
@@ -193,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn one_at_a_time_has_it_open() {
+    fn second_open_fails_while_locked() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("journal");
         let first = Journal::open(&path).unwrap();
@@ -204,51 +207,51 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_is_refused_and_an_empty_file_begins_anywhere() {
+    fn gap_is_rejected_but_empty_file_accepts_any_number() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("journal");
         let mut journal = Journal::open(&path).unwrap();
-        journal.take(&entry(5, b"")).unwrap();
+        journal.accept(&entry(5, b"")).unwrap();
         let before = fs::read(&path).unwrap();
-        let gap = journal.take(&entry(7, b"x")).unwrap_err();
+        let gap = journal.accept(&entry(7, b"x")).unwrap_err();
         assert_eq!(gap.kind(), ErrorKind::InvalidData);
         assert_eq!(fs::read(&path).unwrap(), before);
-        journal.take(&entry(6, b"x")).unwrap();
-        assert_eq!(journal.newest(), 6);
+        journal.accept(&entry(6, b"x")).unwrap();
+        assert_eq!(journal.last_number(), 6);
     }
 
     proptest! {
         /// Wherever it was torn, and whatever then stands behind the tear, each entry is there once
         /// in the end.
         #[test]
-        fn what_was_torn_is_made_whole(
+        fn redelivery_repairs_torn_tail(
             contents in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..40), 1..8),
-            cut in any::<prop::sample::Index>(),
+            tear_at in any::<prop::sample::Index>(),
             noise in proptest::collection::vec(any::<u8>(), 0..50),
         ) {
             let directory = tempfile::tempdir().unwrap();
             let path = directory.path().join("journal");
             let entries = entries(&contents);
             let mut journal = Journal::open(&path).unwrap();
-            entries.iter().try_for_each(|entry| journal.take(entry)).unwrap();
+            entries.iter().try_for_each(|entry| journal.accept(entry)).unwrap();
             drop(journal);
-            let whole = fs::read(&path).unwrap();
-            let mut torn = whole[..cut.index(whole.len() + 1)].to_vec();
+            let intact = fs::read(&path).unwrap();
+            let mut torn = intact[..tear_at.index(intact.len() + 1)].to_vec();
             torn.extend(noise);
             fs::write(&path, torn).unwrap();
             let mut journal = Journal::open(&path).unwrap();
-            let newest = journal.newest();
-            let mut left = entries.iter().filter(|entry| entry.number > newest);
-            left.try_for_each(|entry| journal.take(entry)).unwrap();
-            journal.settle().unwrap();
+            let last_number = journal.last_number();
+            let mut remaining = entries.iter().filter(|entry| entry.number > last_number);
+            remaining.try_for_each(|entry| journal.accept(entry)).unwrap();
+            journal.sync().unwrap();
             drop(journal);
-            prop_assert_eq!(fs::read(&path).unwrap(), whole.clone());
-            prop_assert_eq!(Journal::open(&path).unwrap().newest(), entries.len() as u64);
+            prop_assert_eq!(fs::read(&path).unwrap(), intact.clone());
+            prop_assert_eq!(Journal::open(&path).unwrap().last_number(), entries.len() as u64);
         }
 
         #[test]
-        fn what_is_no_journal_is_never_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            line(&mut &bytes[..]).unwrap();
+        fn arbitrary_input_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+            read_record(&mut &bytes[..]).unwrap();
         }
     }
 }

@@ -68,7 +68,7 @@ pub struct Entry {
 pub trait Sink {
     /// The number of the newest entry that it has taken, as far as it remembers: entries up to there
     /// are not offered again. Zero if it has none, or remembers nothing.
-    fn newest(&self) -> u64 {
+    fn last_number(&self) -> u64 {
         0
     }
 
@@ -76,40 +76,40 @@ pub trait Sink {
     ///
     /// # Errors
     /// Whatever keeps it from doing so. Delivery ends, and the entry stays in the outbox.
-    fn take(&mut self, entry: &Entry) -> io::Result<()>;
+    fn accept(&mut self, entry: &Entry) -> io::Result<()>;
 
     /// Everything taken so far is about to be removed from the heap: brings it on disk, if it is to
     /// survive a loss of power here.
     ///
     /// # Errors
     /// Whatever keeps it from doing so. What was taken since the last time stays in the outbox.
-    fn settle(&mut self) -> io::Result<()> {
+    fn sync(&mut self) -> io::Result<()> {
         Ok(())
     }
 }
 
 impl<F: FnMut(&Entry) -> io::Result<()>> Sink for F {
-    fn take(&mut self, entry: &Entry) -> io::Result<()> {
+    fn accept(&mut self, entry: &Entry) -> io::Result<()> {
         self(entry)
     }
 }
 
 /// Opens the file of a sink, or makes it, and locks it as long as it is open; `in_use` says what it means that
 /// somebody else has it.
-fn open(path: &Path, in_use: &str) -> io::Result<File> {
+fn open_locked(path: &Path, in_use: &str) -> io::Result<File> {
     let mut options = OpenOptions::new();
     let options = options.read(true).write(true).create(true).truncate(false);
     let file = options.open(path)?;
     let locked = flock(&file, FlockOperation::NonBlockingLockExclusive);
     locked.map_err(|errno| {
         let path = path.display();
-        let what = match errno {
+        let message = match errno {
             Errno::WOULDBLOCK => format!("{path} {in_use}"),
             _ => format!(
                 "{path} cannot be locked ({errno}); choose a file system with locks (flock)"
             ),
         };
-        io::Error::new(io::Error::from(errno).kind(), what)
+        io::Error::new(io::Error::from(errno).kind(), message)
     })?;
     Ok(file)
 }

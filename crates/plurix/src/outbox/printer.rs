@@ -34,7 +34,7 @@ const SLOT_BYTES: usize = 16;
 pub struct Printer<W> {
     writer: W,
     state: File,
-    newest: u64,
+    last_number: u64,
 }
 
 impl<W: Write> Printer<W> {
@@ -46,46 +46,46 @@ impl<W: Write> Printer<W> {
     /// is something else; whatever the file system returns.
     pub fn new(writer: W, state: impl AsRef<Path>) -> io::Result<Self> {
         let path = state.as_ref();
-        let state = super::open(path, "is used by another printer")?;
+        let state = super::open_locked(path, "is used by another printer")?;
         if state.metadata()?.len() > 2 * SLOT_BYTES as u64 {
-            let what = format!(
+            let message = format!(
                 "{} is no state of a printer; name another file",
                 path.display()
             );
-            return Err(Error::new(ErrorKind::InvalidData, what));
+            return Err(Error::new(ErrorKind::InvalidData, message));
         }
-        let newest = slot(&state, 0)?.max(slot(&state, 1)?);
+        let last_number = read_slot(&state, 0)?.max(read_slot(&state, 1)?);
         Ok(Self {
             writer,
             state,
-            newest,
+            last_number,
         })
     }
 }
 
 impl<W: Write> Sink for Printer<W> {
-    fn newest(&self) -> u64 {
-        self.newest
+    fn last_number(&self) -> u64 {
+        self.last_number
     }
 
-    fn take(&mut self, entry: &Entry) -> io::Result<()> {
+    fn accept(&mut self, entry: &Entry) -> io::Result<()> {
         self.writer.write_all(&entry.content)?;
         self.writer.flush()?;
         let number = entry.number;
-        let noted = [number.to_le_bytes(), (!number).to_le_bytes()].concat();
+        let slot_bytes = [number.to_le_bytes(), (!number).to_le_bytes()].concat();
         self.state
-            .write_all_at(&noted, number % 2 * SLOT_BYTES as u64)?;
-        self.newest = number;
+            .write_all_at(&slot_bytes, number % 2 * SLOT_BYTES as u64)?;
+        self.last_number = number;
         Ok(())
     }
 
-    fn settle(&mut self) -> io::Result<()> {
+    fn sync(&mut self) -> io::Result<()> {
         self.state.sync_all()
     }
 }
 
 /// The number in one place of the file; zero if it has no whole one.
-fn slot(state: &File, index: u64) -> io::Result<u64> {
+fn read_slot(state: &File, index: u64) -> io::Result<u64> {
     let mut bytes = [0; SLOT_BYTES];
     match state.read_exact_at(&mut bytes, index * SLOT_BYTES as u64) {
         Ok(()) => {}
@@ -107,49 +107,49 @@ mod tests {
     fn print(printer: &mut Printer<&mut Vec<u8>>, numbers: std::ops::RangeInclusive<u64>) {
         for number in numbers {
             let content = format!("{number};").into_bytes();
-            printer.take(&Entry { number, content }).unwrap();
+            printer.accept(&Entry { number, content }).unwrap();
         }
     }
 
     #[test]
-    fn the_last_entry_is_remembered() {
+    fn last_number_survives_reopen() {
         let directory = tempfile::tempdir().unwrap();
         let state = directory.path().join("state");
         let mut written = Vec::new();
         for number in 1..=5 {
             let mut printer = Printer::new(&mut written, &state).unwrap();
-            assert_eq!(printer.newest(), number - 1);
+            assert_eq!(printer.last_number(), number - 1);
             print(&mut printer, number..=number);
-            printer.settle().unwrap();
+            printer.sync().unwrap();
         }
         assert_eq!(written, b"1;2;3;4;5;");
     }
 
     #[test]
-    fn a_torn_state_is_the_one_before() {
+    fn torn_slot_falls_back_to_previous_entry() {
         let directory = tempfile::tempdir().unwrap();
         let state = directory.path().join("state");
         let mut written = Vec::new();
         print(&mut Printer::new(&mut written, &state).unwrap(), 1..=5);
-        let whole = fs::read(&state).unwrap();
+        let intact = fs::read(&state).unwrap();
         // The place of the odd entries, byte by byte.
         for torn in SLOT_BYTES..2 * SLOT_BYTES {
-            let mut bytes = whole.clone();
+            let mut bytes = intact.clone();
             bytes[torn] ^= 0x40;
             fs::write(&state, bytes).unwrap();
-            assert_eq!(Printer::new(&mut written, &state).unwrap().newest(), 4);
+            assert_eq!(Printer::new(&mut written, &state).unwrap().last_number(), 4);
         }
-        fs::write(&state, &whole[..SLOT_BYTES + 3]).unwrap();
-        assert_eq!(Printer::new(&mut written, &state).unwrap().newest(), 4);
+        fs::write(&state, &intact[..SLOT_BYTES + 3]).unwrap();
+        assert_eq!(Printer::new(&mut written, &state).unwrap().last_number(), 4);
     }
 
     #[test]
-    fn what_is_no_state_is_left_alone() {
+    fn foreign_or_locked_state_file_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let state = directory.path().join("letter");
         fs::write(&state, "Dear Sir or Madam, I am writing to you").unwrap();
-        let refused = Printer::new(io::sink(), &state).unwrap_err();
-        assert_eq!(refused.kind(), ErrorKind::InvalidData);
+        let rejected = Printer::new(io::sink(), &state).unwrap_err();
+        assert_eq!(rejected.kind(), ErrorKind::InvalidData);
         let first = Printer::new(io::sink(), directory.path().join("state")).unwrap();
         let second = Printer::new(io::sink(), directory.path().join("state")).unwrap_err();
         assert_eq!(second.kind(), ErrorKind::WouldBlock);

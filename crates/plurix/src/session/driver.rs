@@ -7,30 +7,30 @@ use std::sync::mpsc::{Receiver, TryRecvError};
 use std::time::{Duration, Instant};
 
 use plurix_memory::HeapMemory;
-use plurix_net::{ConnectError, FOREVER, NetError, Spinner};
+use plurix_net::{ConnectError, MAX_TIMEOUT, NetError, Spinner};
 use plurix_protocol::Time;
 use plurix_protocol::station::{State, Station as Machine};
-use plurix_wire::message::{SessionRefusal, ToStation};
+use plurix_wire::message::{SessionRejection, ToStation};
 use plurix_wire::{ClusterId, Generation};
 use tracing::{debug, info, warn};
 
 use super::Interrupt;
-use super::baton::Flag;
-use super::copier::Copier;
-use super::options::{HANDSHAKE_MAX, Options};
-use super::tally::Tally;
+use super::driver_lock::Flag;
+use super::follower_reads::FollowerReader;
+use super::metrics::Metrics;
+use super::options::{HANDSHAKE_TIMEOUT, Options};
 use super::watch::SessionWatch;
 use crate::error::{ErrorKind, Result};
-use crate::host::{Host, Link};
+use crate::platform::{Link, Platform};
 
 /// The shortest and the longest pause between two attempts to reach the page server.
-const PAUSE_MIN: Duration = Duration::from_millis(1);
-const PAUSE_MAX: Duration = Duration::from_millis(100);
+const BACKOFF_MIN: Duration = Duration::from_millis(1);
+const BACKOFF_MAX: Duration = Duration::from_millis(100);
 /// A pause takes this part of the outage so far: so it becomes longer by no more than that for having
 /// been looked at now and then only.
-const PAUSE_SHARE: u32 = 8;
+const BACKOFF_DIVISOR: u32 = 8;
 /// A station that ends gives the page server so long to take what is nowhere else.
-const GOODBYE_MAX: Duration = Duration::from_secs(10);
+const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this much silence from the leader, the station looks for a new leader in the background.
 const SEARCH_AFTER: Duration = Duration::from_millis(300);
 /// A gap between two steps that is longer than this means that the process was suspended.
@@ -41,21 +41,21 @@ const REPORT_AFTER: Duration = Duration::from_secs(5);
 const PUBLISH_PERIOD: Duration = Duration::from_millis(5);
 
 /// Whoever asks whether something has arrived does the rest of what is due so often.
-const STEP_EVERY: Duration = Duration::from_micros(200);
+const SPIN_STEP_INTERVAL: Duration = Duration::from_micros(200);
 
 /// What came of asking for a while.
-enum Asked {
+enum SpinResult {
     Received,
-    InVain,
+    NoData,
     /// Others need the processor.
-    TooMuch,
+    CpuContended,
 }
 
 /// The protocol of one station and what it needs of the system.
 #[derive(Debug)]
 pub(crate) struct Driver {
     pub(crate) machine: Machine,
-    pub(crate) host: Box<dyn Host>,
+    pub(crate) platform: Box<dyn Platform>,
     connection: Option<Box<dyn Link>>,
     /// An attempt to connect to the leader while `connection` is silent, and when it started.
     search: Option<(Receiver<Box<dyn Link>>, Instant)>,
@@ -64,67 +64,67 @@ pub(crate) struct Driver {
     publish_due: Instant,
     /// The current silence of the page server has been reported.
     is_reported: bool,
-    copier: Copier,
+    follower_reader: FollowerReader,
     options: Options,
     cluster: Option<ClusterId>,
     origin: Instant,
-    looked: Instant,
+    last_step: Instant,
     /// Since when there is no connection, and when to try again.
     outage: Outage,
     spinner: Spinner,
     interrupt: Arc<Flag>,
     /// The leader's last word, if the heap went back behind what this handle has seen.
-    rolled_back: Option<SessionRefusal>,
+    rolled_back: Option<SessionRejection>,
     /// It gave up a commit that may have happened.
     abandoned: bool,
-    pub(crate) tally: Tally,
+    pub(crate) metrics: Metrics,
 }
 
 #[derive(Debug)]
 struct Outage {
     since: Instant,
-    retry: Instant,
-    pause: Duration,
-    last: Option<ConnectError>,
+    retry_at: Instant,
+    backoff: Duration,
+    last_error: Option<ConnectError>,
 }
 
 impl Outage {
     fn new(now: Instant) -> Self {
         Self {
             since: now,
-            retry: now,
-            pause: PAUSE_MIN,
-            last: None,
+            retry_at: now,
+            backoff: BACKOFF_MIN,
+            last_error: None,
         }
     }
 }
 
 impl Driver {
-    /// Connects to the page server of `host` and asks to join. The first connection is not retried:
+    /// Connects to the page server of `platform` and asks to join. The first connection is not retried:
     /// a wrong address shall be told at once.
-    pub(crate) fn open(mut host: Box<dyn Host>, options: Options) -> Result<Self> {
-        let (connection, cluster) = host.connect(None)?;
-        let now = host.now();
+    pub(crate) fn open(mut platform: Box<dyn Platform>, options: Options) -> Result<Self> {
+        let (connection, cluster) = platform.connect(None)?;
+        let now = platform.now();
         let spinner = Spinner::new(options.spin, now);
         let mut driver = Self {
-            machine: Machine::new(options.protocol(host.process())),
-            host,
+            machine: Machine::new(options.protocol_settings(platform.process_id())),
+            platform,
             connection: Some(connection),
             search: None,
             watch: SessionWatch::default(),
             publish_due: now,
             is_reported: false,
-            copier: Copier::new(now),
+            follower_reader: FollowerReader::new(now),
             options,
             cluster: Some(cluster),
             origin: now,
-            looked: now,
+            last_step: now,
             outage: Outage::new(now),
             spinner,
             interrupt: Arc::new(Flag::new()),
             rolled_back: None,
             abandoned: false,
-            tally: Tally::default(),
+            metrics: Metrics::default(),
         };
         driver.machine.connected(Time(0));
         Ok(driver)
@@ -150,8 +150,8 @@ impl Driver {
     }
 
     /// Whether transactions may begin.
-    pub(crate) fn check(&self) -> Result<()> {
-        if self.interrupt.is_raised() {
+    pub(crate) fn check_usable(&self) -> Result<()> {
+        if self.interrupt.is_set() {
             return Err(ErrorKind::Interrupted.into());
         }
         if self.abandoned {
@@ -163,21 +163,21 @@ impl Driver {
     /// Gives up the commit under way. Memory may lack what it changed, so that no transaction of
     /// this station may begin any more.
     pub(crate) fn abandon(&mut self, pages: &mut HeapMemory) {
-        self.machine.give_up(pages);
+        self.machine.abandon_transaction(pages);
         self.abandoned = true;
     }
 
     /// As [`abandon`](Self::abandon), for everything that was submitted.
     pub(crate) fn abandon_pipeline(&mut self, pages: &mut HeapMemory) {
-        self.machine.give_up_pipeline(pages);
+        self.machine.abandon_pipeline(pages);
         self.abandoned = true;
     }
 
     /// Sends what is due and takes what has arrived, without waiting.
-    pub(crate) fn pump(&mut self) -> Result<()> {
+    pub(crate) fn poll(&mut self) -> Result<()> {
         if let Some(connection) = &mut self.connection {
             // A failure shows itself in the next read.
-            let _ = connection.notice_end();
+            let _ = connection.check_closed();
         }
         self.step(false)
     }
@@ -185,38 +185,38 @@ impl Driver {
     /// Sends what is due and takes what has arrived. If something was `received` just now, nobody
     /// asks for more.
     fn step(&mut self, received: bool) -> Result<()> {
-        let before = std::mem::replace(&mut self.looked, self.host.now());
+        let before = std::mem::replace(&mut self.last_step, self.platform.now());
         let now = self.now();
-        if self.looked > before + SUSPENDED_AFTER {
+        if self.last_step > before + SUSPENDED_AFTER {
             // The page server may have been suspended as well, so this time must not count.
-            self.machine.reset_silence(now);
-            self.outage.since = self.looked;
+            self.machine.reset_leader_timeout(now);
+            self.outage.since = self.last_step;
         }
         // First what has arrived: after a stall of this process it tells that the leader lives.
         let was_active = matches!(self.machine.state(), State::Active);
-        let exchanged = self.exchange(now, received).and(self.copy());
+        let exchanged = self.exchange(now, received).and(self.poll_follower_reads());
         if !was_active && matches!(self.machine.state(), State::Active) {
-            self.trace_session();
+            self.log_session_open();
         }
-        if self.machine.wants_numbers(now) {
-            let mut numbers = self.tally.numbers(&self.machine);
-            numbers.team = self.watch.health();
-            self.machine.tell_numbers(now, numbers);
+        if self.machine.stats_due(now) {
+            let mut stats = self.metrics.report(&self.machine);
+            stats.team = self.watch.health();
+            self.machine.send_stats(now, stats);
         }
         let silent = self.machine.tick(now);
-        let is_lost = self.is_lost(now, silent);
-        let told = self.connection.as_mut().map_or(Ok(()), |connection| {
+        let is_timed_out = self.should_disconnect(now, silent);
+        let sent = self.connection.as_mut().map_or(Ok(()), |connection| {
             send(&mut self.machine, &mut **connection)
         });
-        let waiting = matches!(self.machine.state(), State::Waiting);
-        if exchanged.and(told).is_err() || is_lost || waiting {
+        let waiting = matches!(self.machine.state(), State::Disconnected);
+        if exchanged.and(sent).is_err() || is_timed_out || waiting {
             self.disconnect();
         }
-        if self.looked >= self.publish_due || !matches!(self.machine.state(), State::Active) {
+        if self.last_step >= self.publish_due || !matches!(self.machine.state(), State::Active) {
             self.publish();
             self.handle_silence(now);
         }
-        self.judge()?;
+        self.check_rejection()?;
         if self.connection.is_none() {
             self.reconnect()?;
         }
@@ -231,12 +231,13 @@ impl Driver {
     }
 
     fn publish(&mut self) {
-        self.publish_due = self.looked + PUBLISH_PERIOD;
+        self.publish_due = self.last_step + PUBLISH_PERIOD;
         if self.watch.is_watched() {
             let mut view = self.machine.cluster_view(self.now());
             // A station that has given up on the page server cannot remain in its team.
             let has_given_up = self.connection.is_none()
-                && self.looked.saturating_duration_since(self.outage.since) > self.options.patience;
+                && self.last_step.saturating_duration_since(self.outage.since)
+                    > self.options.connect_timeout;
             view.incarnation = view.incarnation.filter(|_| !has_given_up);
             self.watch.publish(view, self.machine.failure_timeout());
         }
@@ -246,12 +247,12 @@ impl Driver {
     /// leader accepts one. The old connection stays open until then, because the leader may only be
     /// slow, and a station without a connection is soon declared failed.
     fn handle_silence(&mut self, now: Time) {
-        let silence = Duration::from_nanos(self.machine.silence(now).0);
+        let silence = Duration::from_nanos(self.machine.time_since_leader_contact(now).0);
         let is_long = silence > REPORT_AFTER;
         if is_long && !self.is_reported {
             let cause = self
                 .outage
-                .last
+                .last_error
                 .as_ref()
                 .filter(|_| self.connection.is_none());
             let cause = cause.map_or("it does not answer".to_owned(), ToString::to_string);
@@ -266,91 +267,91 @@ impl Driver {
         match search.map(|(attempt, started)| (attempt.try_recv(), *started)) {
             Some((Ok(connection), _)) => {
                 // On a Unix socket, a close without this message would mean that the station died.
-                self.machine.hang_up();
-                self.dispatch();
+                self.machine.send_disconnect();
+                self.send_pending();
                 self.disconnect();
                 self.search = None;
-                self.adopt(connection);
+                self.use_connection(connection);
             }
             Some((Err(TryRecvError::Empty), _)) => {}
             Some((Err(TryRecvError::Disconnected), started))
-                if self.looked < started + PAUSE_MAX => {}
+                if self.last_step < started + BACKOFF_MAX => {}
             Some((Err(TryRecvError::Disconnected), _)) | None => {
-                let attempt = self.host.find_leader(self.cluster());
-                self.search = attempt.map(|attempt| (attempt, self.looked));
+                let attempt = self.platform.find_leader(self.cluster());
+                self.search = attempt.map(|attempt| (attempt, self.last_step));
             }
         }
     }
 
     /// Opens or resumes the session on a new connection.
-    fn adopt(&mut self, connection: Box<dyn Link>) {
+    fn use_connection(&mut self, connection: Box<dyn Link>) {
         // Connecting may have taken seconds, which must not count as silence of the new connection.
-        self.looked = self.host.now();
+        self.last_step = self.platform.now();
         self.machine.connected(self.now());
-        self.tally.reconnected();
-        let after = self.looked.saturating_duration_since(self.outage.since);
+        self.metrics.record_reconnect();
+        let after = self.last_step.saturating_duration_since(self.outage.since);
         info!(target: "plurix::session", ?after, "connected again");
         self.connection = Some(connection);
-        self.dispatch();
+        self.send_pending();
     }
 
     /// Sends what is due, and nothing else. A failure shows itself in the next read.
-    pub(crate) fn dispatch(&mut self) {
+    pub(crate) fn send_pending(&mut self) {
         if let Some(connection) = &mut self.connection {
             let _ = send(&mut self.machine, &mut **connection);
         }
     }
 
-    /// [`pump`](Self::pump), unless that was done a moment ago. Without a session always: a
+    /// [`poll`](Self::poll), unless that was done a moment ago. Without a session always: a
     /// transaction that was given up for that would else be tried again, and given up again, until
     /// that moment is over.
-    pub(crate) fn freshen(&mut self) -> Result<()> {
+    pub(crate) fn poll_if_stale(&mut self) -> Result<()> {
         let is_active = matches!(self.machine.state(), State::Active);
-        if !is_active || self.host.now() - self.looked >= self.options.freshness {
-            self.pump()
+        if !is_active || self.platform.now() - self.last_step >= self.options.freshness {
+            self.poll()
         } else {
             Ok(())
         }
     }
 
-    /// Drives until `done` holds or `limit` is over; returns whether it holds.
+    /// Drives until `done` holds or `timeout` is over; returns whether it holds.
     pub(crate) fn wait(
         &mut self,
-        limit: Option<Duration>,
+        timeout: Option<Duration>,
         mut done: impl FnMut(&Machine) -> bool,
     ) -> Result<bool> {
-        let begin = self.host.now();
-        let mut spin_end = self.spinner.until(begin);
-        let end = limit.map(|limit| begin + limit.min(FOREVER));
+        let begin = self.platform.now();
+        let mut spin_end = self.spinner.spin_deadline(begin);
+        let end = timeout.map(|timeout| begin + timeout.min(MAX_TIMEOUT));
         let mut received = false;
         loop {
             self.step(received)?;
             if done(&self.machine) {
-                self.tally
-                    .wait(self.looked.saturating_duration_since(begin));
+                self.metrics
+                    .record_wait(self.last_step.saturating_duration_since(begin));
                 return Ok(true);
             }
-            if self.interrupt.is_raised() {
+            if self.interrupt.is_set() {
                 return Err(ErrorKind::Interrupted.into());
             }
-            if end.is_some_and(|end| self.looked >= end) {
-                self.tally
-                    .wait(self.looked.saturating_duration_since(begin));
+            if end.is_some_and(|end| self.last_step >= end) {
+                self.metrics
+                    .record_wait(self.last_step.saturating_duration_since(begin));
                 return Ok(false);
             }
             received = false;
-            if self.looked >= spin_end {
+            if self.last_step >= spin_end {
                 if spin_end > begin {
-                    self.spinner.asked_in_vain(self.looked);
+                    self.spinner.on_spin_timeout(self.last_step);
                     spin_end = begin;
                 }
                 received = self.sleep(end);
             } else {
                 let until = end.map_or(spin_end, |end| end.min(spin_end));
-                match self.ask(until) {
-                    Asked::Received => received = true,
-                    Asked::InVain => {}
-                    Asked::TooMuch => spin_end = begin,
+                match self.spin(until) {
+                    SpinResult::Received => received = true,
+                    SpinResult::NoData => {}
+                    SpinResult::CpuContended => spin_end = begin,
                 }
             }
         }
@@ -360,7 +361,7 @@ impl Driver {
     pub(crate) fn catch_up(&mut self) -> Result<()> {
         loop {
             self.wait(None, |machine| matches!(machine.state(), State::Active))?;
-            self.machine.ask_latest();
+            self.machine.request_latest();
             self.wait(None, |machine| {
                 machine.has_latest() || !matches!(machine.state(), State::Active)
             })?;
@@ -373,21 +374,24 @@ impl Driver {
 
     /// Asks for a while whether something has arrived, and nothing else: each instruction here delays what
     /// arrives in the meantime, and of many who wait in turns each one runs them at each turn.
-    fn ask(&mut self, until: Instant) -> Asked {
-        let until = until.min(self.looked + STEP_EVERY);
+    fn spin(&mut self, until: Instant) -> SpinResult {
+        let until = until.min(self.last_step + SPIN_STEP_INTERVAL);
         let connection = &mut self.connection;
-        let has_sent_all = connection.as_ref().is_some_and(|it| !it.is_sending());
-        let is_all = has_sent_all && !self.copier.is_waiting();
+        let has_sent_all = connection.as_ref().is_some_and(|link| !link.is_sending());
+        let is_idle = has_sent_all && !self.follower_reader.is_waiting();
         loop {
-            let looks = self.spinner.looks();
-            if connection.as_mut().is_some_and(|it| it.look_often(looks)) {
-                self.spinner.found();
-                return Asked::Received;
+            let polls = self.spinner.polls_per_yield();
+            if connection
+                .as_mut()
+                .is_some_and(|link| link.spin_poll_input(polls))
+            {
+                self.spinner.on_input();
+                return SpinResult::Received;
             }
-            match self.spinner.offer() {
-                Some(now) if is_all && now < until => {}
-                Some(_) => return Asked::InVain,
-                None => return Asked::TooMuch,
+            match self.spinner.yield_cpu() {
+                Some(now) if is_idle && now < until => {}
+                Some(_) => return SpinResult::NoData,
+                None => return SpinResult::CpuContended,
             }
         }
     }
@@ -395,39 +399,41 @@ impl Driver {
     /// Sleeps until something arrives, a heartbeat is due, or `end`; returns whether something was
     /// received. What fails here shows itself in the next read.
     fn sleep(&mut self, end: Option<Instant>) -> bool {
-        if self.copier.sleep() {
+        if self.follower_reader.sleep() {
             return false;
         }
         // Who sleeps in a read of a Unix socket is woken, too, when the other side reads: no harm
         // where the processor has nothing else to do, and a waste where others need it.
         if let (Some(connection), None) = (&mut self.connection, end)
             && !connection.is_sending()
-            && !self.spinner.is_resting(self.looked)
+            && !self.spinner.is_backing_off(self.last_step)
         {
             // A heartbeat may be late by the little that this sleeps at most.
-            return connection.receive_waiting().unwrap_or(false);
+            return connection.receive_blocking().unwrap_or(false);
         }
         let due = Duration::from_nanos(self.machine.next_timeout().since(self.now()).0);
         let left = end.map_or(due, |end| {
-            due.min(end.saturating_duration_since(self.host.now()))
+            due.min(end.saturating_duration_since(self.platform.now()))
         });
         match &mut self.connection {
             Some(connection) => drop(connection.wait(left.max(Duration::from_micros(1)))),
-            None => self.host.sleep(left.min(self.outage.pause)),
+            None => self.platform.sleep(left.min(self.outage.backoff)),
         }
         false
     }
 
     /// Whether to close a connection on which the leader is `silent`. A Unix socket is closed if the
     /// page server dies, so silence there means a stall, and the station waits much longer.
-    fn is_lost(&self, now: Time, silent: bool) -> bool {
-        let silence = Duration::from_nanos(self.machine.silence(now).0);
+    fn should_disconnect(&self, now: Time, silent: bool) -> bool {
+        let silence = Duration::from_nanos(self.machine.time_since_leader_contact(now).0);
         let connection = self.connection.as_ref().filter(|_| silent);
-        connection.is_some_and(|it| !it.end_proves_death() || silence > self.options.patience)
+        connection.is_some_and(|link| {
+            !link.close_proves_failure() || silence > self.options.connect_timeout
+        })
     }
 
     fn now(&self) -> Time {
-        Time(self.looked.duration_since(self.origin).as_nanos() as u64)
+        Time(self.last_step.duration_since(self.origin).as_nanos() as u64)
     }
 
     /// Sends what the protocol says, and tells it what has arrived.
@@ -440,14 +446,14 @@ impl Driver {
         let received = if received {
             Ok(true)
         } else {
-            connection.look()
+            connection.poll_input()
         };
         if matches!(received, Ok(true)) {
             // On a slow link, one large message can take longer than the failure timeout.
-            self.machine.reset_silence(now);
+            self.machine.reset_leader_timeout(now);
         }
         while let Some(message) = connection.next()? {
-            if let ToStation::Refused(refusal @ SessionRefusal::RolledBack { .. }) = message {
+            if let ToStation::Rejected(refusal @ SessionRejection::RolledBack { .. }) = message {
                 self.rolled_back = Some(refusal);
             }
             if self.machine.handle(now, message).is_err() {
@@ -458,24 +464,24 @@ impl Driver {
     }
 
     /// Has pages from another page server, if there are several.
-    fn copy(&mut self) -> Result<(), NetError> {
+    fn poll_follower_reads(&mut self) -> Result<(), NetError> {
         if self.options.snapshot {
             return Ok(());
         }
         let Self {
             machine,
-            host,
-            copier,
+            platform,
+            follower_reader,
             cluster,
-            looked,
+            last_step,
             ..
         } = self;
-        let copied = copier.turn(machine, &mut **host, *cluster, *looked);
-        copied.map_err(|_| NetError::Closed)
+        let result = follower_reader.poll(machine, &mut **platform, *cluster, *last_step);
+        result.map_err(|_| NetError::Closed)
     }
 
     /// Transactions can begin, for the first time or again.
-    fn trace_session(&self) {
+    fn log_session_open(&self) {
         info!(
             target: "plurix::session",
             station = self.machine.station().map(|station| station.0),
@@ -488,52 +494,65 @@ impl Driver {
         if self.connection.take().is_some() {
             self.machine.disconnected();
             warn!(target: "plurix::session", "the connection to the page server is lost");
-            self.outage = Outage::new(self.host.now());
+            self.outage = Outage::new(self.platform.now());
         }
     }
 
     /// Whether the leader's last word leaves any hope.
-    fn judge(&mut self) -> Result<()> {
-        if let Some(SessionRefusal::RolledBack { generation, cut }) = self.rolled_back {
-            return Err(ErrorKind::RolledBack { generation, cut }.into());
+    fn check_rejection(&mut self) -> Result<()> {
+        if let Some(SessionRejection::RolledBack {
+            generation,
+            rollback_point,
+        }) = self.rolled_back
+        {
+            return Err(ErrorKind::RolledBack {
+                generation,
+                rollback_point,
+            }
+            .into());
         }
         match self.machine.state() {
             // The predecessor's connection may not have been noticed to be gone; ask again.
-            State::Ended(SessionRefusal::StationTaken(_))
-                if self.host.now() - self.outage.since
-                    < self.options.patience.min(HANDSHAKE_MAX * 2) =>
+            State::Rejected(SessionRejection::StationTaken(_))
+                if self.platform.now() - self.outage.since
+                    < self.options.connect_timeout.min(HANDSHAKE_TIMEOUT * 2) =>
             {
                 self.machine.retry();
                 self.connection = None;
-                self.outage.retry = self.host.now() + PAUSE_MIN;
+                self.outage.retry_at = self.platform.now() + BACKOFF_MIN;
                 Ok(())
             }
-            State::Ended(refusal) => Err(ErrorKind::Refused(refusal).into()),
-            State::Waiting | State::Opening | State::Active => Ok(()),
+            State::Rejected(refusal) => Err(ErrorKind::Refused(refusal).into()),
+            State::Disconnected | State::Opening | State::Active => Ok(()),
         }
     }
 
     fn reconnect(&mut self) -> Result<()> {
-        let now = self.host.now();
-        if now < self.outage.retry {
+        let now = self.platform.now();
+        if now < self.outage.retry_at {
             return Ok(());
         }
-        match self.host.connect(self.cluster) {
+        match self.platform.connect(self.cluster) {
             Ok((connection, _)) => {
-                self.adopt(connection);
+                self.use_connection(connection);
                 Ok(())
             }
-            Err(error) if !error.is_passing() && !error.may_be_forged() => Err(error.into()),
+            Err(error) if !error.is_transient() && !error.may_be_forged() => Err(error.into()),
             Err(error) => {
                 debug!(target: "plurix::session", %error, "the page server cannot be reached");
-                let gone = now.duration_since(self.outage.since);
-                if gone > self.options.patience {
-                    let (seconds, last) = (gone.as_secs(), Box::new(error));
-                    return Err(ErrorKind::Gone { seconds, last }.into());
+                let outage_duration = now.duration_since(self.outage.since);
+                if outage_duration > self.options.connect_timeout {
+                    let (seconds, last) = (outage_duration.as_secs(), Box::new(error));
+                    return Err(ErrorKind::ServerUnreachable {
+                        seconds,
+                        last_error: last,
+                    }
+                    .into());
                 }
-                self.outage.last = Some(error);
-                self.outage.pause = (gone / PAUSE_SHARE).clamp(PAUSE_MIN, PAUSE_MAX);
-                self.outage.retry = now + self.outage.pause;
+                self.outage.last_error = Some(error);
+                self.outage.backoff =
+                    (outage_duration / BACKOFF_DIVISOR).clamp(BACKOFF_MIN, BACKOFF_MAX);
+                self.outage.retry_at = now + self.outage.backoff;
                 Ok(())
             }
         }
@@ -541,7 +560,7 @@ impl Driver {
 
     /// Ends the session in order, as far as that can be done now.
     pub(crate) fn leave(&mut self) {
-        self.bring_changes_back();
+        self.write_back_all();
         self.machine.leave();
         if let Some(connection) = &mut self.connection {
             // If the leader does not hear it, it notices the closed connection.
@@ -551,18 +570,18 @@ impl Driver {
     }
 
     /// What own commits have changed may be here alone: waits until the page server has it.
-    pub(crate) fn bring_changes_back(&mut self) {
-        let begin = self.host.now();
-        while self.machine.owes_changes()
+    pub(crate) fn write_back_all(&mut self) {
+        let begin = self.platform.now();
+        while self.machine.needs_write_back()
             && self.connection.is_some()
-            && self.host.now() - begin < GOODBYE_MAX
+            && self.platform.now() - begin < WRITE_BACK_TIMEOUT
         {
-            self.machine.bring_all_back();
+            self.machine.write_back_all();
             if self.step(false).is_err() {
                 return;
             }
             if let Some(connection) = &mut self.connection {
-                let _ = connection.wait(PAUSE_MIN);
+                let _ = connection.wait(BACKOFF_MIN);
             }
         }
     }

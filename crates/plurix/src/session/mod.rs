@@ -1,12 +1,12 @@
 //! The session of one station with its page server: the protocol, and who drives it. Whoever holds the
 //! baton does: the program while it waits, the service while the program computes.
 
-mod baton;
-mod copier;
 mod driver;
+mod driver_lock;
+mod follower_reads;
+mod metrics;
 mod options;
-mod system;
-mod tally;
+mod os_platform;
 mod watch;
 
 use std::fmt;
@@ -14,32 +14,32 @@ use std::sync::{Arc, Weak};
 
 use plurix_protocol::station::State;
 
-use crate::host::Attend;
-use baton::{Baton, Flag};
+use crate::platform::ServiceTarget;
 pub(crate) use driver::Driver;
-pub(crate) use options::HANDSHAKE_MAX;
+use driver_lock::{DriverLock, Flag};
+pub(crate) use options::HANDSHAKE_TIMEOUT;
 pub use options::Options;
-pub(crate) use system::System;
+pub(crate) use os_platform::OsPlatform;
 pub(crate) use watch::SessionWatch;
 
 /// What the program's thread and the service thread share.
-pub(crate) type Shared = Baton<Driver>;
+pub(crate) type Shared = DriverLock<Driver>;
 
-impl Attend for Shared {
-    fn attend(&self) -> bool {
+impl ServiceTarget for Shared {
+    fn poll(&self) -> bool {
         // What fails here the program learns from its next transaction.
-        self.look(|driver| {
-            driver.pump().is_ok() || !matches!(driver.machine.state(), State::Ended(_))
+        self.try_poll(|driver| {
+            driver.poll().is_ok() || !matches!(driver.machine.state(), State::Rejected(_))
         })
     }
 
-    fn has_pages(&self) -> bool {
-        let mut has_pages = false;
-        self.look(|driver| {
-            has_pages = driver.machine.owes_changes();
+    fn has_dirty_pages(&self) -> bool {
+        let mut has_dirty_pages = false;
+        self.try_poll(|driver| {
+            has_dirty_pages = driver.machine.needs_write_back();
             true
         });
-        has_pages
+        has_dirty_pages
     }
 }
 
@@ -51,7 +51,7 @@ impl Interrupt {
     /// What the station does now, and everything it is asked later, returns
     /// [`ErrorKind::Interrupted`](crate::ErrorKind::Interrupted).
     pub fn interrupt(&self) {
-        self.0.raise();
+        self.0.set();
     }
 }
 
@@ -64,9 +64,9 @@ impl fmt::Debug for Interrupt {
 /// Has a station leave its cluster, from another thread than the one that works with it: before a process ends without
 /// dropping its stations.
 #[derive(Debug, Clone)]
-pub struct Departure(pub(crate) Weak<Shared>);
+pub struct LeaveHandle(pub(crate) Weak<Shared>);
 
-impl Departure {
+impl LeaveHandle {
     /// Leaves, as a station does that is dropped: the page server has what was nowhere else when this returns. What the
     /// station is asked later returns [`ErrorKind::Interrupted`](crate::ErrorKind::Interrupted).
     pub fn leave(&self) {
@@ -75,7 +75,7 @@ impl Departure {
                 driver.leave();
                 driver.interrupt_handle().interrupt();
             };
-            shared.end(leave, || {});
+            shared.shut_down(leave, || {});
         }
     }
 }

@@ -7,7 +7,7 @@ use plurix_wire::{PAGE_BYTES, StationId};
 use plurix_net::Credentials;
 
 /// A page server that takes longer to shake hands is not there.
-pub(crate) const HANDSHAKE_MAX: Duration = Duration::from_secs(2);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How a station joins and waits. The defaults suit a station on the machine or in the local
 /// network of its page server.
@@ -32,17 +32,17 @@ pub struct Options {
     /// that its snapshot is not much older.
     pub freshness: Duration,
     /// Maximum time for which [`Station::join`](crate::Station::join) retries while no page server
-    /// is listening. It never exceeds `patience`. Default: 10 s. Zero makes a single attempt.
+    /// is listening. It never exceeds `connect_timeout`. Default: 10 s. Zero makes a single attempt.
     pub join_timeout: Duration,
     /// A page server that has been gone this long is given up.
-    pub patience: Duration,
+    pub connect_timeout: Duration,
     /// A transaction refused because the log is full is tried again this long.
-    pub log_full_patience: Duration,
+    pub log_full_timeout: Duration,
     /// A transaction whose snapshot was forgotten is tried again this often.
     pub snapshot_tries: u32,
     /// After so many conflicts in a row a transaction asks for the token: then commits of others wait
     /// until it has committed, for at most the page server's `--token-max`.
-    pub fair_after: u32,
+    pub token_after_conflicts: u32,
     /// A transaction that was refused with the token so often takes too long for it.
     pub token_tries: u32,
     /// Most pages fetched ahead when pages are missed one after the other; twice as many are under way.
@@ -54,7 +54,7 @@ pub struct Options {
     pub cache_bytes: u64,
     /// On one host, speaks with the page server through memory that both map, rather than over the
     /// Unix socket.
-    pub shared_memory: bool,
+    pub shm_transport: bool,
     /// Runs on memory that Miri and sanitizers understand, of at most this many bytes.
     pub emulated_memory: bool,
 }
@@ -69,22 +69,22 @@ impl Default for Options {
             spin: Duration::from_micros(400),
             freshness: Duration::from_micros(100),
             join_timeout: Duration::from_secs(10),
-            patience: Duration::from_secs(60),
-            log_full_patience: Duration::from_secs(30),
+            connect_timeout: Duration::from_secs(60),
+            log_full_timeout: Duration::from_secs(30),
             snapshot_tries: 16,
-            fair_after: 8,
+            token_after_conflicts: 8,
             token_tries: 4,
             read_ahead: 256,
             cache_bytes: u64::MAX,
-            shared_memory: true,
+            shm_transport: true,
             emulated_memory: false,
         }
     }
 }
 
 impl Options {
-    /// Those of a station of `process`, see [`Host::process`](crate::host::Host::process).
-    pub(super) fn protocol(&self, process: u64) -> plurix_protocol::station::Settings {
+    /// Those of a station of `process`, see [`Host::process_id`](crate::host::Host::process_id).
+    pub(super) fn protocol_settings(&self, process: u64) -> plurix_protocol::station::Settings {
         plurix_protocol::station::Settings {
             process,
             station: self.station.map(StationId),

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use plurix_protocol::Span;
 use plurix_protocol::team::liveness::ClusterView;
-use plurix_wire::message::insight::TeamHealth;
+use plurix_wire::message::introspection::TeamHealth;
 
 /// A handle to the published state. Clones share it.
 #[derive(Debug, Clone, Default)]

@@ -16,7 +16,7 @@ impl Station {
     }
 
     /// Waits until `commit`, and everything before it, survives a loss of power of the page server's
-    /// machine, or `limit` is over; returns whether it does. The page server brings its log on disk
+    /// machine, or `timeout` is over; returns whether it does. The page server brings its log on disk
     /// for that, and serves everybody meanwhile.
     ///
     /// ```
@@ -33,20 +33,24 @@ impl Station {
     /// [`ErrorKind::NoSuchCommit`] if nothing of that number has been committed;
     /// [`ErrorKind::RolledBack`] if it was lost; if the station can never be a member again, or was
     /// interrupted.
-    pub fn wait_durable(&mut self, commit: CommitNumber, limit: Option<Duration>) -> Result<bool> {
-        let mut is_new = false;
+    pub fn wait_durable(
+        &mut self,
+        commit: CommitNumber,
+        timeout: Option<Duration>,
+    ) -> Result<bool> {
+        let mut has_caught_up = false;
         loop {
             let mut driver = self.shared.driver();
-            if driver.machine.ask_durable(commit) {
-                return driver.wait(limit, |machine| machine.durable() >= commit);
+            if driver.machine.request_durable(commit) {
+                return driver.wait(timeout, |machine| machine.durable() >= commit);
             }
-            if is_new {
+            if has_caught_up {
                 return Err(ErrorKind::NoSuchCommit(commit).into());
             }
             // Another station may have told of a commit that has not arrived here.
             drop(driver);
             self.latest()?;
-            is_new = true;
+            has_caught_up = true;
         }
     }
 }

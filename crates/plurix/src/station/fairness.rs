@@ -14,46 +14,47 @@ use crate::error::{ErrorKind, Result};
 pub(super) struct Fairness {
     conflicts: u32,
     /// When the present attempt began; measured from the first conflict on.
-    began: Option<Instant>,
+    attempt_start: Option<Instant>,
     /// How long the last attempt took, with its commit.
-    took: Span,
+    last_duration: Span,
     has_token: bool,
     /// How often it had the token and was refused all the same.
-    in_vain: u32,
+    conflicts_with_token: u32,
 }
 
 impl Station {
     /// Whether the next attempt of the transaction shall have the token.
-    pub(super) fn is_to_be_next(&self, fairness: &Fairness) -> bool {
-        fairness.conflicts > 0 && fairness.conflicts >= self.shared.driver().options().fair_after
+    pub(super) fn needs_token(&self, fairness: &Fairness) -> bool {
+        fairness.conflicts > 0
+            && fairness.conflicts >= self.shared.driver().options().token_after_conflicts
     }
 
     /// Before an attempt: gets the token if it is time for that.
-    pub(super) fn ask_to_be_next(&mut self, fairness: &mut Fairness) -> Result<()> {
+    pub(super) fn before_attempt(&mut self, fairness: &mut Fairness) -> Result<()> {
         if fairness.conflicts == 0 {
             return Ok(());
         }
-        if self.is_to_be_next(fairness) {
-            self.take_token(fairness.took)?;
+        if self.needs_token(fairness) {
+            self.acquire_token(fairness.last_duration)?;
         }
         let driver = self.shared.driver();
         fairness.has_token = driver.machine.has_token();
-        fairness.began = Some(driver.host.now());
+        fairness.attempt_start = Some(driver.platform.now());
         Ok(())
     }
 
-    fn take_token(&mut self, attempt: Span) -> Result<()> {
+    fn acquire_token(&mut self, attempt: Span) -> Result<()> {
         let mut driver = self.shared.driver();
         loop {
             driver.wait(None, |machine| matches!(machine.state(), State::Active))?;
-            driver.machine.ask_token(attempt);
+            driver.machine.request_token(attempt);
             let waited = driver.wait(None, |machine| {
                 machine.has_token() || !matches!(machine.state(), State::Active)
             });
             if waited.is_err() {
                 // Nobody shall wait for a station that does nothing any more.
                 driver.machine.return_token();
-                driver.dispatch();
+                driver.send_pending();
             }
             waited?;
             // A connection that was lost took the wish with it.
@@ -64,32 +65,32 @@ impl Station {
     }
 
     /// After an attempt: gives back a token that it has not spent, and counts what went wrong.
-    pub(super) fn judge_attempt(
+    pub(super) fn after_attempt(
         &mut self,
         fairness: &mut Fairness,
         is_conflict: bool,
     ) -> Result<()> {
-        if fairness.began.is_none() && !is_conflict {
+        if fairness.attempt_start.is_none() && !is_conflict {
             return Ok(());
         }
         let mut driver = self.shared.driver();
-        if let Some(began) = fairness.began.take() {
-            let took = driver.host.now() - began;
-            fairness.took = Span(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
+        if let Some(attempt_start) = fairness.attempt_start.take() {
+            let took = driver.platform.now() - attempt_start;
+            fairness.last_duration = Span(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
         }
         if driver.machine.has_token() {
             driver.machine.return_token();
-            driver.dispatch();
+            driver.send_pending();
         }
         if !is_conflict {
             return Ok(());
         }
         fairness.conflicts += 1;
         if std::mem::take(&mut fairness.has_token) {
-            fairness.in_vain += 1;
-            let tries = fairness.in_vain;
+            fairness.conflicts_with_token += 1;
+            let tries = fairness.conflicts_with_token;
             if tries >= driver.options().token_tries {
-                let milliseconds = fairness.took.as_millis();
+                let milliseconds = fairness.last_duration.as_millis();
                 return Err(ErrorKind::TooLong {
                     milliseconds,
                     tries,

@@ -1,11 +1,11 @@
 //! A station: one member of the cluster, its memory, and the transactions it runs.
 
-mod activities;
 mod durable;
 mod fairness;
 mod heap;
 mod pipeline;
-mod run;
+mod tasks;
+mod transaction_loop;
 mod waiting;
 
 use std::fmt;
@@ -14,20 +14,20 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use plurix_memory::HeapMemory;
-use plurix_net::{Address, Route};
+use plurix_net::{Address, LeaderLocator};
 use plurix_wire::{ClusterId, CommitNumber, Generation, Incarnation, Snooping, WriteSet};
 use tracing::warn;
 
 use crate::error::{ErrorKind, Result};
-use crate::host::{Attend, Host, Service};
-use crate::session::{Departure, Driver, Interrupt, Options, SessionWatch, Shared, System};
-pub(crate) use activities::{Activities, Claim, Known};
+use crate::platform::{Platform, Service, ServiceTarget};
+use crate::session::{Driver, Interrupt, LeaveHandle, Options, OsPlatform, SessionWatch, Shared};
 pub use pipeline::Commit;
 use pipeline::Pipeline;
+pub(crate) use tasks::{Claim, RegisteredTask, TaskRegistry};
 
 /// Bounds of the exponential back-off between two attempts to join.
-const JOIN_PAUSE_MIN: Duration = Duration::from_millis(1);
-const JOIN_PAUSE_MAX: Duration = Duration::from_millis(50);
+const JOIN_BACKOFF_MIN: Duration = Duration::from_millis(1);
+const JOIN_BACKOFF_MAX: Duration = Duration::from_millis(50);
 
 /// A member of a cluster that runs one transaction at a time. More parallelism is more stations,
 /// as threads or as processes.
@@ -39,21 +39,21 @@ pub struct Station {
     pages: HeapMemory,
     pub(crate) shared: Arc<Shared>,
     service: Option<JoinHandle<()>>,
-    pub(crate) activities: Activities,
+    pub(crate) tasks: TaskRegistry,
     pipeline: Pipeline,
     statistics: Statistics,
     /// State of the back-off's random numbers.
     random_state: u64,
     /// Where it found the page server; not known on a simulated host.
-    pub(crate) reached: Option<Route>,
+    pub(crate) route: Option<LeaderLocator>,
     /// Is shown what each transaction is about to commit.
-    pub(crate) sees_writes: Option<SeesWrites>,
+    pub(crate) write_hook: Option<WriteHook>,
 }
 
-/// See [`Station::sees_writes`].
-pub(crate) struct SeesWrites(pub(crate) Box<dyn FnMut(&WriteSet) + Send>);
+/// See [`Station::write_hook`].
+pub(crate) struct WriteHook(pub(crate) Box<dyn FnMut(&WriteSet) + Send>);
 
-impl fmt::Debug for SeesWrites {
+impl fmt::Debug for WriteHook {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("SeesWrites")
     }
@@ -87,38 +87,39 @@ impl Station {
     /// [`ErrorKind::Connect`] if there is none, [`ErrorKind::Refused`] if it does not want this
     /// station, [`ErrorKind::Reservation`] if this process cannot map the heap.
     pub fn join(address: &Address, options: Options) -> Result<Self> {
-        let timeout = options.join_timeout.min(options.patience);
-        let (start, mut pause) = (Instant::now(), JOIN_PAUSE_MIN);
+        let timeout = options.join_timeout.min(options.connect_timeout);
+        let (start, mut backoff) = (Instant::now(), JOIN_BACKOFF_MIN);
         loop {
             let error = match Self::join_once(address, options.clone()) {
                 Ok(station) => return Ok(station),
                 Err(error) => error,
             };
-            let is_temporary = matches!(error.kind(), ErrorKind::Connect(why) if why.is_passing());
+            let is_temporary =
+                matches!(error.kind(), ErrorKind::Connect(reason) if reason.is_transient());
             if !is_temporary || start.elapsed() >= timeout {
                 return Err(error);
             }
-            if pause == JOIN_PAUSE_MIN {
+            if backoff == JOIN_BACKOFF_MIN {
                 warn!(target: "plurix::session", %error, "waiting for the page server");
             }
-            std::thread::sleep(pause);
-            pause = (pause * 2).min(JOIN_PAUSE_MAX);
+            std::thread::sleep(backoff);
+            backoff = (backoff * 2).min(JOIN_BACKOFF_MAX);
         }
     }
 
     fn join_once(address: &Address, options: Options) -> Result<Self> {
-        let route = Route::new(address);
-        let system = System::new(route.clone(), options.clone());
-        let mut station = Self::join_on(Box::new(system), options)?;
-        station.reached = Some(route);
+        let route = LeaderLocator::new(address);
+        let platform = OsPlatform::new(route.clone(), options.clone());
+        let mut station = Self::join_on(Box::new(platform), options)?;
+        station.route = Some(route);
         Ok(station)
     }
 
-    /// Joins the cluster whose page server `host` connects to. For simulators; programs
+    /// Joins the cluster whose page server `platform` connects to. For simulators; programs
     /// [`join`](Self::join).
-    pub fn join_on(host: Box<dyn Host>, options: Options) -> Result<Self> {
+    pub fn join_on(platform: Box<dyn Platform>, options: Options) -> Result<Self> {
         let emulated = options.emulated_memory;
-        let mut driver = Driver::open(host, options)?;
+        let mut driver = Driver::open(platform, options)?;
         driver.wait(None, |machine| machine.heap_bytes().is_some())?;
         let needed = driver.machine.heap_bytes().expect("waited for above");
         let memory = if emulated {
@@ -131,18 +132,18 @@ impl Station {
         let memory = memory.ok_or(ErrorKind::Reservation { available, needed })?;
         let random_state = driver.machine.incarnation().unwrap_or_default().0 | 1;
         let shared = Arc::new(Shared::new(driver));
-        let session: Weak<dyn Attend> = Arc::<Shared>::downgrade(&shared);
-        let service = shared.driver().host.look_after(Service(session));
+        let session: Weak<dyn ServiceTarget> = Arc::<Shared>::downgrade(&shared);
+        let service = shared.driver().platform.start_service(Service(session));
         let mut station = Self {
             pages: memory,
             service: service.map_err(ErrorKind::system)?,
             shared,
-            activities: Activities::default(),
+            tasks: TaskRegistry::default(),
             pipeline: Pipeline::default(),
             statistics: Statistics::default(),
             random_state,
-            reached: None,
-            sees_writes: None,
+            route: None,
+            write_hook: None,
         };
         station.open_heap()?;
         Ok(station)
@@ -211,8 +212,8 @@ impl Station {
 
     /// A handle by which the station leaves its cluster while another thread has it.
     #[must_use]
-    pub fn departure(&self) -> Departure {
-        Departure(Arc::downgrade(&self.shared))
+    pub fn leave_handle(&self) -> LeaveHandle {
+        LeaveHandle(Arc::downgrade(&self.shared))
     }
 
     /// How many stations are alive, as of the snapshot; observers are not counted.
@@ -230,19 +231,20 @@ impl Station {
         self.shared.driver().catch_up()
     }
 
-    /// Waits until something in the heap that this station holds may have changed, or `limit` is
+    /// Waits until something in the heap that this station holds may have changed, or `timeout` is
     /// over; returns whether something has.
-    pub fn wait_for_news(&mut self, limit: Duration) -> Result<bool> {
-        self.shared
-            .driver()
-            .wait(Some(limit), plurix_protocol::station::Station::has_news)
+    pub fn wait_for_update(&mut self, timeout: Duration) -> Result<bool> {
+        self.shared.driver().wait(
+            Some(timeout),
+            plurix_protocol::station::Station::has_pending_updates,
+        )
     }
 }
 
 impl Drop for Station {
     fn drop(&mut self) {
         let service = self.service.take();
-        self.shared.end(Driver::leave, || {
+        self.shared.shut_down(Driver::leave, || {
             if let Some(service) = &service {
                 service.thread().unpark();
             }

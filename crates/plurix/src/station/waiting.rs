@@ -9,17 +9,17 @@ use crate::error::{ErrorKind, Result};
 
 /// The waits of one transaction so far.
 #[derive(Debug, Default)]
-pub(super) struct Waits {
+pub(super) struct WaitState {
     since: Option<Instant>,
     pub(super) timed_out: bool,
 }
 
 impl Station {
     /// Ends the attempt, whose lines read are those to watch.
-    pub(super) fn end_until_changed(&mut self, limit: Option<Duration>) -> Result<()> {
+    pub(super) fn abort_and_watch(&mut self, timeout: Option<Duration>) -> Result<()> {
         let reads = self.pages.read_set();
         let mut driver = self.shared.driver();
-        if reads.is_empty() && limit.is_none() {
+        if reads.is_empty() && timeout.is_none() {
             driver.machine.abort(&mut self.pages);
             return Err(ErrorKind::NothingToWaitFor.into());
         }
@@ -30,20 +30,20 @@ impl Station {
     /// Sleeps until one of the lines watched has changed, or the limit is over.
     pub(super) fn wait_until_changed(
         &mut self,
-        waits: &mut Waits,
-        limit: Option<Duration>,
+        waits: &mut WaitState,
+        timeout: Option<Duration>,
     ) -> Result<()> {
         let mut driver = self.shared.driver();
-        let now = driver.host.now();
+        let now = driver.platform.now();
         let since = *waits.since.get_or_insert(now);
         let waited = now - since;
-        if limit.is_some() && waits.timed_out {
+        if timeout.is_some() && waits.timed_out {
             let seconds = waited.as_secs_f64();
             return Err(ErrorKind::TimedOut { seconds }.into());
         }
         self.statistics.waits += 1;
-        let left = limit.map(|limit| limit.saturating_sub(waited));
-        waits.timed_out = !driver.wait(left, Machine::has_changed)?;
+        let remaining = timeout.map(|timeout| timeout.saturating_sub(waited));
+        waits.timed_out = !driver.wait(remaining, Machine::has_watch_fired)?;
         Ok(())
     }
 }

@@ -4,20 +4,22 @@
 use std::time::{Duration, Instant};
 
 use plurix_net::handshake::{Client, ConnectError};
-use plurix_net::{Connection, FOREVER, Route};
-use plurix_wire::message::recovery_line::{Discard, LineAnswer, LineRequest};
-use plurix_wire::message::{Life, PageRun, ToLeader, ToStation};
+use plurix_net::{Connection, LeaderLocator, MAX_TIMEOUT};
+use plurix_wire::message::team_checkpoint::{
+    Discard, TeamCheckpointRequest, TeamCheckpointResponse,
+};
+use plurix_wire::message::{IncarnationTag, PageRange, ToLeader, ToStation};
 use plurix_wire::{PAGE_BYTES, PageNumber, TeamId};
 
 use crate::admin::exchange;
 use crate::error::{ErrorKind, Result};
 use crate::ptr::Ptr;
-use crate::session::HANDSHAKE_MAX;
+use crate::session::HANDSHAKE_TIMEOUT;
 use crate::station::Station;
 use crate::transaction::Transaction;
 
 /// A connection that has not answered after this time is replaced.
-const ANSWER_MAX: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Bounds of the back-off while the page server makes no progress.
 const PAUSE_MIN: Duration = Duration::from_micros(200);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
@@ -33,7 +35,7 @@ impl Station {
     /// until one call has returned `true`. Returns `false` as soon as `is_owned` does.
     ///
     /// # Errors
-    /// [`ErrorKind::NotDiscarded`] after [`Options::patience`](crate::Options::patience) without
+    /// [`ErrorKind::DiscardFailed`] after [`Options::patience`](crate::Options::patience) without
     /// progress; otherwise as [`transaction`](Self::transaction).
     pub fn discard(
         &mut self,
@@ -42,55 +44,63 @@ impl Station {
     ) -> Result<bool> {
         let (page_bytes, offset) = (PAGE_BYTES as u64, memory.offset());
         let bytes = memory.len() as u64;
-        if offset.saturating_add(bytes) > self.heap_bytes() || self.reached.is_none() {
-            let why = "the block is outside the heap, or the page server has no address";
-            return Err(ErrorKind::NotDiscarded(why.to_owned()).into());
+        if offset.saturating_add(bytes) > self.heap_bytes() || self.route.is_none() {
+            let reason = "the block is outside the heap, or the page server has no address";
+            return Err(ErrorKind::DiscardFailed(reason.to_owned()).into());
         }
         let first = offset.div_ceil(page_bytes);
         let count = ((offset + bytes) / page_bytes).saturating_sub(first);
-        let run = PageRun::new(PageNumber(first as u32), count as u32);
-        self.discard_run(None, run, is_owned)
+        let range = PageRange::new(PageNumber(first as u32), count as u32);
+        self.discard_range(None, range, is_owned)
     }
 
     /// Like [`discard`](Self::discard). The page server first forgets the checkpoint of `team`, and
     /// drops any that is still being uploaded. Without a route to the page server there are no
     /// checkpoints, and nothing is discarded.
-    pub(super) fn discard_run(
+    pub(super) fn discard_range(
         &mut self,
         team: Option<TeamId>,
-        run: PageRun,
+        range: PageRange,
         mut is_owned: impl FnMut(&Transaction<'_>) -> Result<bool>,
     ) -> Result<bool> {
-        let Some(route) = self.reached.clone() else {
+        let Some(route) = self.route.clone() else {
             return Ok(true);
         };
-        let patience = self.shared.driver().options().patience.min(FOREVER);
+        let timeout = self
+            .shared
+            .driver()
+            .options()
+            .connect_timeout
+            .min(MAX_TIMEOUT);
         let (mut connection, mut done, mut progressed) = (None, 0, Instant::now());
         loop {
             self.latest()?;
             // In invalidate mode, the commit that gave up the block could die with this station.
-            let owes_changes = self.shared.driver().machine.owes_changes();
+            let has_dirty_pages = self.shared.driver().machine.needs_write_back();
             let owned = self.transaction(|tx| {
-                if owes_changes {
+                if has_dirty_pages {
                     tx.durable();
                 }
-                let life = Life::new(tx.incarnation(), tx.generation());
-                Ok(is_owned(tx)?.then(|| (life, tx.snapshot())))
+                let identity = IncarnationTag::new(tx.incarnation(), tx.generation());
+                Ok(is_owned(tx)?.then(|| (identity, tx.snapshot())))
             })?;
-            let Some((life, snapshot)) = owned else {
+            let Some((identity, snapshot)) = owned else {
                 return Ok(false);
             };
-            let first = PageNumber(run.first.0.saturating_add(done));
-            let request = LineRequest::Discard(Discard {
+            let first = PageNumber(range.first.0.saturating_add(done));
+            let request = TeamCheckpointRequest::Discard(Discard {
                 team,
-                run: PageRun::new(first, run.count - done),
+                range: PageRange::new(first, range.count - done),
                 snapshot,
             });
-            let request = ToLeader::RecoveryLine(life, request);
-            let why = match self.request(&route, &mut connection, &request) {
-                Ok(LineAnswer::Discarded { pages, is_settled }) => {
-                    done += pages.min(run.count - done);
-                    if done == run.count && is_settled {
+            let request = ToLeader::TeamCheckpoint(identity, request);
+            let reason = match self.request(&route, &mut connection, &request) {
+                Ok(TeamCheckpointResponse::Discarded {
+                    pages,
+                    is_logged: is_settled,
+                }) => {
+                    done += pages.min(range.count - done);
+                    if done == range.count && is_settled {
                         // This station's cached copies must be zero too.
                         return self.latest().map(|()| true);
                     }
@@ -104,14 +114,17 @@ impl Station {
                     // A new leader may lack the batches that the old one had not replicated.
                     (connection, done) = (None, 0);
                     match failed {
-                        Ok(LineAnswer::Refused(why) | LineAnswer::Lost(why)) => why.to_string(),
+                        Ok(
+                            TeamCheckpointResponse::Rejected(reason)
+                            | TeamCheckpointResponse::Fatal(reason),
+                        ) => reason.to_string(),
                         Ok(_) => "it sent an unexpected answer".to_owned(),
                         Err(error) => error.to_string(),
                     }
                 }
             };
-            if progressed.elapsed() > patience.max(ANSWER_MAX) {
-                return Err(ErrorKind::NotDiscarded(why).into());
+            if progressed.elapsed() > timeout.max(RESPONSE_TIMEOUT) {
+                return Err(ErrorKind::DiscardFailed(reason).into());
             }
             std::thread::sleep((progressed.elapsed() / 4).clamp(PAUSE_MIN, PAUSE_MAX));
         }
@@ -120,10 +133,10 @@ impl Station {
     /// Sends a request on `connection`, which is opened if necessary, and waits for the answer.
     fn request(
         &self,
-        route: &Route,
+        route: &LeaderLocator,
         connection: &mut Option<Connection>,
         request: &ToLeader,
-    ) -> Result<LineAnswer, ConnectError> {
+    ) -> Result<TeamCheckpointResponse, ConnectError> {
         let connection = match connection {
             Some(connection) => connection,
             None => {
@@ -131,18 +144,18 @@ impl Station {
                 let client = Client {
                     credentials: &credentials,
                     cluster: Some(self.cluster()),
-                    shares_memory: false,
-                    timeout: HANDSHAKE_MAX,
-                    reads_only: false,
+                    shm_transport: false,
+                    timeout: HANDSHAKE_TIMEOUT,
+                    read_only: false,
                 };
                 connection.insert(route.connect(&client)?.0)
             }
         };
         let address = route.address();
-        match exchange(connection, request, Instant::now() + ANSWER_MAX) {
-            Ok(Some(ToStation::RecoveryLine(answer))) => Ok(answer),
-            Ok(_) => Err(ConnectError::Silent(address)),
-            Err(source) => Err(ConnectError::Broken { address, source }),
+        match exchange(connection, request, Instant::now() + RESPONSE_TIMEOUT) {
+            Ok(Some(ToStation::TeamCheckpoint(answer))) => Ok(answer),
+            Ok(_) => Err(ConnectError::TimedOut(address)),
+            Err(source) => Err(ConnectError::HandshakeFailed { address, source }),
         }
     }
 }

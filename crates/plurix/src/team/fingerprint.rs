@@ -6,7 +6,7 @@ use std::io::{self, Read as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::sync::OnceLock;
 
-use plurix_net::Route;
+use plurix_net::LeaderLocator;
 
 use super::TeamOptions;
 use crate::error::{ErrorKind, Result};
@@ -62,7 +62,7 @@ pub(super) fn of_value(value: &dyn Debug) -> u64 {
 
 fn of_process(station: &Station, program_type: &str) -> io::Result<u64> {
     // The same heap may be served at another address after a restart.
-    let address = station.reached.as_ref().map(Route::address);
+    let address = station.route.as_ref().map(LeaderLocator::address);
     let address = address.map(|address| address.to_string());
     let arguments = std::env::args_os().skip(1).map(|argument| {
         let bytes = argument.as_bytes();

@@ -16,12 +16,12 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use plurix_wire::handshake::VERSION;
-use plurix_wire::message::peer::TEAM_MAX;
+use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use plurix_wire::{CheckpointStrategy, Incarnation};
 use zerocopy::FromZeros;
 
 use super::lifecycle::take_root;
-use super::{Consistency, LineOptions};
+use super::{CheckpointPolicy, Consistency};
 use crate::collections::HeapVec;
 use crate::error::{OrCorrupt as _, Result};
 use crate::ptr::Ptr;
@@ -32,9 +32,9 @@ pub mod environment {
     /// The address of the page servers.
     pub const JOIN: &str = "PLURIX_JOIN";
     /// The job's number.
-    pub const PROGRAM: &str = "PLURIX_PROGRAM";
+    pub const JOB: &str = "PLURIX_PROGRAM";
     /// The worker slot.
-    pub const SEAT: &str = "PLURIX_SEAT";
+    pub const SLOT: &str = "PLURIX_SEAT";
     /// The process id of the station.
     pub const PARENT: &str = "PLURIX_PARENT";
     /// A file with the cluster's secret.
@@ -50,18 +50,18 @@ pub mod environment {
 }
 
 /// Exit code of a worker process that has lost a peer or its session. It is restarted immediately.
-pub const LOST: i32 = 75;
+pub const EXIT_RESTART: i32 = 75;
 /// Exit code of a worker process that has reported an error which may be transient. It is restarted
 /// after a back-off, and the job fails with that error if it recurs.
-pub const RETRY: i32 = 76;
+pub const EXIT_RETRY: i32 = 76;
 /// Exit code of a process whose host was [excluded](super::TeamError::Excluded) from its team. The
 /// process must be replaced on another host.
-pub const EXCLUDED: i32 = 77;
+pub const EXIT_EXCLUDED: i32 = 77;
 /// Maximum output of a job while its team runs, and again afterwards, in bytes.
 pub const OUTPUT_BYTES_MAX: u64 = 256 << 20;
 
 /// Marks an executable that calls `launch`: a prefix, the protocol version, and a zero byte.
-pub(super) static MARK: [u8; 25] = {
+pub(super) static MARKER: [u8; 25] = {
     assert!(VERSION >= 10 && VERSION < 100);
     let mut mark = *b"plurix-rust-interface=00\0";
     mark[22] += (VERSION / 10) as u8;
@@ -79,9 +79,9 @@ pub struct Settings {
     /// Overrides the consistency model of all regions.
     pub consistency: Option<Consistency>,
     /// Whether processes on one host map the same memory.
-    pub common_memory: bool,
+    pub share_host_memory: bool,
     /// When the team takes checkpoints.
-    pub checkpoints: Option<LineOptions>,
+    pub checkpoints: Option<CheckpointPolicy>,
     /// Where the team publishes the number of finished phases.
     pub progress: Ptr<u64>,
 }
@@ -91,14 +91,16 @@ impl fmt::Display for Settings {
         let model = self
             .consistency
             .map_or("-".into(), |model| model.to_string());
-        let every_ns = self.checkpoints.map_or(0, |it| it.every.as_nanos().max(1));
-        let is_blocking = self.checkpoints.is_some_and(LineOptions::is_blocking);
+        let interval_ns = self
+            .checkpoints
+            .map_or(0, |it| it.interval.as_nanos().max(1));
+        let is_blocking = self.checkpoints.is_some_and(CheckpointPolicy::is_blocking);
         write!(
             f,
-            "{} {} {model} {} {every_ns} {is_blocking} {}",
+            "{} {} {model} {} {interval_ns} {is_blocking} {}",
             self.name,
             self.stations,
-            self.common_memory,
+            self.share_host_memory,
             self.progress.offset()
         )
     }
@@ -109,7 +111,16 @@ impl FromStr for Settings {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let words: Vec<&str> = text.split(' ').collect();
-        let [name, stations, model, common, every_ns, blocking, progress] = words[..] else {
+        let [
+            name,
+            stations,
+            model,
+            shares_memory,
+            interval_ns,
+            blocking,
+            progress,
+        ] = words[..]
+        else {
             return Err("expected seven fields".into());
         };
         let strategy = if blocking.parse()? {
@@ -117,13 +128,14 @@ impl FromStr for Settings {
         } else {
             CheckpointStrategy::NonBlocking
         };
-        let every = Duration::from_nanos(every_ns.parse()?);
+        let interval = Duration::from_nanos(interval_ns.parse()?);
         Ok(Self {
             name: name.to_owned(),
             stations: stations.parse()?,
             consistency: (model != "-").then(|| model.parse()).transpose()?,
-            common_memory: common.parse()?,
-            checkpoints: (!every.is_zero()).then(|| LineOptions::every(every).strategy(strategy)),
+            share_host_memory: shares_memory.parse()?,
+            checkpoints: (!interval.is_zero())
+                .then(|| CheckpointPolicy::every(interval).strategy(strategy)),
             progress: Ptr::at(progress.parse()?),
         })
     }
@@ -160,7 +172,7 @@ pub struct Chunk {
 #[plurix::plain]
 pub struct State {
     /// By worker slot.
-    pub sessions: [Session; TEAM_MAX as usize],
+    pub sessions: [Session; TEAM_SIZE_MAX as usize],
     /// The published output, in order. Chunks are only appended.
     pub chunks: HeapVec<Chunk>,
     /// Total size of the chunks, in bytes.
@@ -169,7 +181,7 @@ pub struct State {
     is_closed: u64,
     /// How far the output of each worker has been published. The last entry is for the output
     /// before the call of `launch`.
-    pub(super) published: [Position; TEAM_MAX as usize + 1],
+    pub(super) published: [Position; TEAM_SIZE_MAX as usize + 1],
 }
 
 /// A position in the output of one worker.
@@ -258,15 +270,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_survive_the_environment() {
-        let blocking =
-            LineOptions::every(Duration::from_millis(5)).strategy(CheckpointStrategy::Blocking);
+    fn settings_round_trip_through_a_string() {
+        let blocking = CheckpointPolicy::every(Duration::from_millis(5))
+            .strategy(CheckpointStrategy::Blocking);
         for consistency in Consistency::ALL.iter().copied().map(Some).chain([None]) {
             let settings = Settings {
                 name: "program-1-0".to_owned(),
                 stations: 3,
                 consistency,
-                common_memory: consistency.is_none(),
+                share_host_memory: consistency.is_none(),
                 checkpoints: consistency.map(|_| blocking),
                 progress: Ptr::at(4096),
             };

@@ -16,9 +16,9 @@
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
-use plurix_net::FOREVER;
-use plurix_wire::message::PageRun;
-use plurix_wire::message::peer::TEAM_MAX;
+use plurix_net::MAX_TIMEOUT;
+use plurix_wire::message::PageRange;
+use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use plurix_wire::{Incarnation, PAGE_BYTES, PageNumber, TeamId};
 use tracing::warn;
 use zerocopy::FromZeros;
@@ -26,8 +26,8 @@ use zerocopy::FromZeros;
 use super::fingerprint::Fingerprint;
 use super::record;
 use super::run::data_name;
-use super::{TeamError, TeamOptions, statistics, steps, transactional};
-use crate::error::{ErrorKind, OrCorrupt as _, Result, is_of_station};
+use super::{TeamError, TeamOptions, atomic_section, statistics, transactional};
+use crate::error::{ErrorKind, OrCorrupt as _, Result, is_station_error};
 use crate::plain::Plain;
 use crate::ptr::{Pointee, Ptr};
 use crate::station::Station;
@@ -44,9 +44,9 @@ struct Run {
     /// The [`Fingerprint::team`] of all stations.
     fingerprint: u64,
     /// The [`Fingerprint::process`] of the station that last held each rank.
-    processes: [u64; TEAM_MAX as usize],
+    processes: [u64; TEAM_SIZE_MAX as usize],
     /// The incarnation that has left each rank, or zero.
-    left: [u64; TEAM_MAX as usize],
+    left: [u64; TEAM_SIZE_MAX as usize],
     /// Bit `n` is set if region `n` was adopted, and so is not the team's to free.
     adopted: u64,
     /// The block that holds `Program::Data`. Its offset is zero before setup.
@@ -115,14 +115,14 @@ pub(super) fn set_up(
 /// Gives `station` a rank in the team, and starts a new run if there is no unfinished one.
 /// Returns the run's identifier.
 ///
-/// Waits for up to [`TeamOptions::patience`] while all ranks are taken: the page server may not yet
+/// Waits for up to [`TeamOptions::join_timeout`] while all ranks are taken: the page server may not yet
 /// have noticed that the predecessor failed, or stations may still be leaving the previous run.
 pub(super) fn enter(
     station: &mut Station,
     team: &TeamOptions,
     fingerprint: Fingerprint,
 ) -> Result<TeamId> {
-    let deadline = Instant::now() + team.patience.min(FOREVER);
+    let deadline = Instant::now() + team.join_timeout.min(MAX_TIMEOUT);
     let mut is_reported = false;
     loop {
         station.latest()?;
@@ -144,15 +144,15 @@ pub(super) fn enter(
             }
             Err(error) => error,
         };
-        let is_temporary = matches!(error.kind(), ErrorKind::Team(why)
-            if matches!(**why, TeamError::Full(_) | TeamError::InUse(_)));
+        let is_temporary = matches!(error.kind(), ErrorKind::Team(reason)
+            if matches!(**reason, TeamError::Full(_) | TeamError::InUse(_)));
         if !is_temporary || Instant::now() > deadline {
             return Err(error);
         }
         if !std::mem::replace(&mut is_reported, true) {
             warn!(target: "plurix::team", team = team.name, %error, "waiting for a free rank");
         }
-        station.wait_for_news(POLL_PERIOD)?;
+        station.wait_for_update(POLL_PERIOD)?;
     }
 }
 
@@ -174,8 +174,8 @@ fn admit(
     let is_set_up = record::regions(tx, name)?.is_some();
     let is_empty = count_inside(tx, name)? == 0;
     let rank = usize::from(record::claim_rank(tx, team)?);
-    let resumes = is_set_up && stations.lives[rank].is_some();
-    let changed = || TeamError::Changed(name.clone()).into();
+    let resumes = is_set_up && stations.incarnations[rank].is_some();
+    let changed = || TeamError::FingerprintMismatch(name.clone()).into();
     let Some(run) = find(tx, name)? else {
         // Without a fingerprint, only a launcher that has checked its own may resume the run.
         return match team.fingerprint {
@@ -212,12 +212,14 @@ fn create(tx: &mut Transaction<'_>, team: &TeamOptions, fingerprint: Fingerprint
 
 /// Number of live stations other than this one that have entered the team and not left it.
 fn count_inside(tx: &Transaction<'_>, name: &str) -> Result<usize> {
-    let lives = record::stations(tx, name)?.map_or_else(Vec::new, |team| team.lives);
+    let incarnations = record::stations(tx, name)?.map_or_else(Vec::new, |team| team.incarnations);
     let left = departures(tx, name)?;
-    let is_inside = |life: &Incarnation| {
-        *life != tx.incarnation() && tx.is_alive(*life) && !left.contains(&life.0)
+    let is_inside = |incarnation: &Incarnation| {
+        *incarnation != tx.incarnation()
+            && tx.is_alive(*incarnation)
+            && !left.contains(&incarnation.0)
     };
-    Ok(lives.into_iter().flatten().filter(is_inside).count())
+    Ok(incarnations.into_iter().flatten().filter(is_inside).count())
 }
 
 /// The incarnations that have left the team, and whose ranks are therefore free.
@@ -239,7 +241,7 @@ fn check_empty(tx: &Transaction<'_>, name: &str) -> Result<()> {
 /// run removes it, unless the team is retained.
 pub(super) fn leave<T>(station: &mut Station, team: &TeamOptions, outcome: &Result<T>) {
     // Such a station cannot commit, and leaves the team by leaving the cluster.
-    if matches!(outcome, Err(error) if is_of_station(error.kind())) {
+    if matches!(outcome, Err(error) if is_station_error(error.kind())) {
         return;
     }
     // The outcome stands. The next run under this name removes what is left.
@@ -255,7 +257,11 @@ fn try_leave(station: &mut Station, team: &TeamOptions) -> Result<()> {
             return Ok(None);
         };
         let own = tx.incarnation();
-        if let Some(rank) = stations.lives.iter().position(|life| *life == Some(own)) {
+        if let Some(rank) = stations
+            .incarnations
+            .iter()
+            .position(|incarnation| *incarnation == Some(own))
+        {
             tx.get_mut(run)?.left[rank] = own.0;
         }
         let is_last = stations.is_over && count_inside(tx, name)? == 0;
@@ -286,7 +292,7 @@ pub fn remove(station: &mut Station, name: &str) -> Result<bool> {
         let id = id(tx, name)?;
         if id.is_some() {
             check_empty(tx, name)?;
-            record::end(tx, name)?;
+            record::mark_finished(tx, name)?;
         }
         Ok(id)
     })?;
@@ -308,11 +314,11 @@ fn free(station: &mut Station, name: &str, id: TeamId) -> Result<()> {
         if let Some(Run { adopted, data, .. }) = take_root::<Run>(tx, &root(name))? {
             for (index, region) in regions.iter().flatten().enumerate() {
                 if adopted & 1 << index == 0 {
-                    let run = region.run();
-                    let offset = u64::from(run.first.0) * PAGE_BYTES as u64;
+                    let range = region.range();
+                    let offset = u64::from(range.first.0) * PAGE_BYTES as u64;
                     tx.free(Ptr::<[[u8; PAGE_BYTES]]>::slice_at(
                         offset,
-                        run.count.into(),
+                        range.count.into(),
                     ))?;
                 }
             }
@@ -321,7 +327,7 @@ fn free(station: &mut Station, name: &str, id: TeamId) -> Result<()> {
             }
         }
         statistics::remove(tx, name)?;
-        steps::remove(tx, name)?;
+        atomic_section::remove(tx, name)?;
         transactional::remove(tx, name)?;
         record::remove(tx, name)
     })
@@ -331,18 +337,18 @@ fn free(station: &mut Station, name: &str, id: TeamId) -> Result<()> {
 /// release the pages of the regions that the run owns.
 fn discard_checkpoints(station: &mut Station, name: &str, id: TeamId) -> Result<()> {
     let is_current = |tx: &Transaction<'_>| Ok(self::id(tx, name)? == Some(id));
-    station.discard_run(Some(id), PageRun::new(PageNumber(0), 0), is_current)?;
+    station.discard_range(Some(id), PageRange::new(PageNumber(0), 0), is_current)?;
     let regions = station.transaction(|tx| match find(tx, name)? {
         Some(run) if is_current(tx)? => {
             let adopted = tx.get(run)?.adopted;
             let regions = record::regions(tx, name)?.into_iter().flatten().enumerate();
             let owned = regions.filter(|(index, _)| adopted & 1 << index == 0);
-            Ok(owned.map(|(_, region)| region.run()).collect())
+            Ok(owned.map(|(_, region)| region.range()).collect())
         }
         _ => Ok(Vec::new()),
     })?;
-    for run in regions {
-        station.discard_run(None, run, is_current)?;
+    for range in regions {
+        station.discard_range(None, range, is_current)?;
     }
     Ok(())
 }

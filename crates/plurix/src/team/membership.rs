@@ -14,36 +14,36 @@ use std::thread::JoinHandle;
 
 use plurix_protocol::team::Consistency;
 use plurix_wire::Incarnation;
-use plurix_wire::message::recovery_line::{LineRefusal, RecoveryLine};
+use plurix_wire::message::team_checkpoint::{TeamCheckpoint, TeamCheckpointError};
 use tracing::{info, warn};
 
-use super::engine::{Bench, Core, Engine};
-use super::form::{self, Door};
-use super::keeper::{self, LineClient};
-use super::record::{self, Formation};
+use super::atomic_section::{self, TransactionalRegions};
+use super::checkpoint_client::{self, CheckpointConnector};
+use super::engine::{Core, Engine, ParkedWorkers};
+use super::join::{self, Endpoint};
+use super::record::{self, Epoch};
 use super::region::RegionRecord;
 use super::run::{data_name, set_up};
-use super::steps::{self, Steps};
-use super::untyped::Untyped;
+use super::type_erasure::ErasedProgram;
 use super::watchdog::Watchdog;
-use super::workers::Care;
-use super::{TeamError, TeamOptions, common, logging};
-use crate::error::{Error, ErrorKind, OrCorrupt as _, Result, is_of_station};
+use super::worker_threads::Supervisor;
+use super::{TeamError, TeamOptions, host_memory, message_logging};
+use crate::error::{Error, ErrorKind, OrCorrupt as _, Result, is_station_error};
 use crate::station::Station;
 
 /// See the module's text.
 pub(super) struct Membership<'t> {
     pub(super) team: &'t TeamOptions,
-    pub(super) program: &'t dyn Untyped,
+    pub(super) program: &'t dyn ErasedProgram,
     pub(super) engine: &'t Arc<Engine>,
-    pub(super) formation: Formation,
+    pub(super) epoch: Epoch,
     /// How often the team has formed anew.
     pub(super) restarts: &'t mut u32,
     /// How workers use transactional regions, if there are some.
-    pub(super) steps: Option<Arc<Steps>>,
+    pub(super) tx_regions: Option<Arc<TransactionalRegions>>,
     /// What they share if the station keeps a log.
-    pub(super) bench: Option<Arc<Bench>>,
-    door: &'t mut Door,
+    pub(super) parked: Option<Arc<ParkedWorkers>>,
+    endpoint: &'t mut Endpoint,
     service: Option<JoinHandle<()>>,
     /// Those that end with the formation.
     threads: Vec<JoinHandle<()>>,
@@ -53,21 +53,21 @@ pub(super) struct Membership<'t> {
 
 impl<'t> Membership<'t> {
     pub(super) fn new(
-        (team, program): (&'t TeamOptions, &'t dyn Untyped),
-        door: &'t mut Door,
+        (team, program): (&'t TeamOptions, &'t dyn ErasedProgram),
+        endpoint: &'t mut Endpoint,
         engine: &'t Arc<Engine>,
-        formation: Formation,
+        epoch: Epoch,
         restarts: &'t mut u32,
     ) -> Self {
         Self {
             team,
             program,
             engine,
-            formation,
+            epoch,
             restarts,
-            steps: None,
-            bench: None,
-            door,
+            tx_regions: None,
+            parked: None,
+            endpoint,
             service: None,
             threads: Vec::new(),
             watchdog: None,
@@ -76,36 +76,38 @@ impl<'t> Membership<'t> {
 
     /// The incarnation in which this station takes part.
     pub(super) fn incarnation(&self) -> Incarnation {
-        self.door.incarnation
+        self.endpoint.incarnation
     }
 
     /// The workers of this station.
-    pub(super) fn crew(&self) -> Range<usize> {
-        self.formation.workers(self.team.workers_in_all())
+    pub(super) fn local_workers(&self) -> Range<usize> {
+        self.epoch.workers(self.team.total_workers())
     }
 
     /// Makes all ready for workers; returns the phase that the team goes on with.
-    pub(super) fn begin(&mut self, station: &mut Station) -> Result<u64> {
+    pub(super) fn start(&mut self, station: &mut Station) -> Result<u64> {
         self.service = Some(self.spawn("plurix-team", Engine::serve)?);
-        let phase = self.take_place(station)?;
-        if self.engine.with(|core| core.peer.log().is_some()) {
-            self.bench = Some(Arc::new(Bench::new(self.crew())));
+        let phase = self.start_epoch(station)?;
+        if self.engine.with(|core| core.peer.message_log().is_some()) {
+            self.parked = Some(Arc::new(ParkedWorkers::new(self.local_workers())));
         }
         Ok(phase)
     }
 
     /// The workers have ended, or never began; perhaps for an `error`.
-    pub(super) fn end(mut self, error: Option<&Error>) {
-        match error.map(|error| (error.kind(), is_loss(error))) {
+    pub(super) fn finish(mut self, error: Option<&Error>) {
+        match error.map(|error| (error.kind(), is_recoverable(error))) {
             // Others find this one lost, and form another team with it.
-            Some((kind, is_loss)) if is_loss || is_of_station(kind) => self.engine.abandon(),
-            Some((ErrorKind::Team(why), _)) => self.engine.give_up((**why).clone()),
-            Some(_) => self.engine.give_up(TeamError::WorkerFailed),
+            Some((kind, is_recoverable)) if is_recoverable || is_station_error(kind) => {
+                self.engine.abandon()
+            }
+            Some((ErrorKind::Team(reason), _)) => self.engine.abort((**reason).clone()),
+            Some(_) => self.engine.abort(TeamError::WorkerFailed),
             None => {}
         }
-        self.engine.end();
+        self.engine.shutdown();
         self.threads.extend(self.service.take());
-        self.end_threads();
+        self.stop_epoch_threads();
     }
 
     fn spawn(
@@ -119,9 +121,9 @@ impl<'t> Membership<'t> {
         Ok(spawned.map_err(ErrorKind::system)?)
     }
 
-    fn end_threads(&mut self) {
+    fn stop_epoch_threads(&mut self) {
         self.watchdog = None;
-        self.engine.with(|core| core.lines.mailbox().end());
+        self.engine.with(|core| core.checkpoints.mailbox().close());
         for thread in self.threads.drain(..) {
             // A panic there has been printed; there is nothing to add.
             let _ = thread.join();
@@ -129,38 +131,41 @@ impl<'t> Membership<'t> {
     }
 
     /// Takes this station's place in a formation; returns the phase that it goes on with.
-    fn take_place(&mut self, station: &mut Station) -> Result<u64> {
-        let (team, formation) = (self.team, &self.formation);
-        let (rank, size) = (formation.rank, formation.size());
+    fn start_epoch(&mut self, station: &mut Station) -> Result<u64> {
+        let (team, epoch) = (self.team, &self.epoch);
+        let (rank, size) = (epoch.rank, epoch.size());
         info!(target: "plurix::team", team = team.name, rank, size, "the team has formed");
-        let watchdog = Watchdog::new(station.watch_session(), &team.name, formation);
+        let watchdog = Watchdog::new(station.watch_session(), &team.name, epoch);
         let (stop, stopped) = channel();
         self.watchdog = Some(stop);
         let watch = move |engine: &Engine| watchdog.run(engine, &stopped);
         self.threads.push(self.spawn("plurix-watchdog", watch)?);
-        let client = form::line_client(station, formation, team);
-        if let Some(client) = client.clone() {
-            let mailbox = self.engine.with(|core| core.lines.mailbox().clone());
-            let keep = move |engine: &Engine| keeper::Driver::new(engine, mailbox, &client).run();
-            self.threads.push(self.spawn("plurix-lines", keep)?);
+        let connector = join::checkpoint_connector(station, epoch, team);
+        if let Some(connector) = connector.clone() {
+            let mailbox = self.engine.with(|core| core.checkpoints.mailbox().clone());
+            let run_client = move |engine: &Engine| {
+                checkpoint_client::CheckpointDriver::new(engine, mailbox, &connector).run()
+            };
+            self.threads.push(self.spawn("plurix-lines", run_client)?);
         }
-        let (phase, regions) = self.lay_out(station, client.as_ref())?;
-        let has_steps = |region: &RegionRecord| region.consistency() == Consistency::Transactional;
-        let has_steps = regions.iter().any(has_steps);
-        if has_steps {
+        let (phase, regions) = self.init_regions(station, connector.as_ref())?;
+        let is_transactional =
+            |region: &RegionRecord| region.consistency() == Consistency::Transactional;
+        let is_transactional = regions.iter().any(is_transactional);
+        if is_transactional {
             // Transactions cannot be played again.
-            self.engine.with(|core| core.peer.take_log());
+            self.engine.with(|core| core.peer.take_message_log());
             if rank == 0 {
-                steps::go_back(station, team, &self.formation, phase)?;
+                atomic_section::roll_back(station, team, &self.epoch, phase)?;
             }
         }
-        logging::agree(self.engine, phase, size, self.crew())?;
-        if has_steps {
+        message_logging::exchange_determinants(self.engine, phase, size, self.local_workers())?;
+        if is_transactional {
             station.latest()?;
-            self.steps = Some(Arc::new(Steps::new(
+            self.tx_regions = Some(Arc::new(TransactionalRegions::new(
                 station,
                 team,
-                &self.formation,
+                &self.epoch,
                 &regions,
             )?));
         }
@@ -169,10 +174,10 @@ impl<'t> Membership<'t> {
 
     /// Lays the program's data out, unless that was done, and tells the protocol of its regions, and of the
     /// recovery line that they begin as. Returns the phase behind that, and the regions.
-    fn lay_out(
+    fn init_regions(
         &self,
         station: &mut Station,
-        client: Option<&LineClient>,
+        connector: Option<&CheckpointConnector>,
     ) -> Result<(u64, Vec<RegionRecord>)> {
         let Self {
             team,
@@ -180,37 +185,37 @@ impl<'t> Membership<'t> {
             engine,
             ..
         } = *self;
-        let formation = &self.formation;
+        let epoch = &self.epoch;
         let name = &team.name;
-        let mut line = None;
-        if formation.rank == 0 {
+        let mut checkpoint = None;
+        if epoch.rank == 0 {
             // All go on from the line that the first one is told of, whatever becomes of the page server.
-            if let Some((formation, found)) = client.map(ask).transpose()? {
-                let mut bytes = formation.to_le_bytes().to_vec();
+            if let Some((epoch, found)) = connector.map(latest_checkpoint).transpose()? {
+                let mut bytes = epoch.to_le_bytes().to_vec();
                 if let Some(found) = found {
                     bytes.extend_from_slice(&found.number.0.to_le_bytes());
                     bytes.extend_from_slice(&found.state);
                 }
-                line = Some(bytes);
+                checkpoint = Some(bytes);
             }
             set_up(station, team, program, &|_| Ok(()))?;
         }
-        engine.meet(line)?;
+        engine.station_barrier(checkpoint)?;
         station.latest()?;
         let regions = station.transaction(|tx| {
             let regions = record::regions(tx, name)?;
-            program.find_data(tx, &data_name(name))?;
+            program.load_data(tx, &data_name(name))?;
             regions.or_corrupt("team")
         })?;
-        let phase = engine.with(Core::go_on_from_line)?;
-        common::agree(engine, formation, team, &regions)?;
+        let phase = engine.with(Core::resume_from_checkpoint)?;
+        host_memory::negotiate(engine, epoch, team, &regions)?;
         engine.with(|core| {
-            let apart = regions.iter().all(|region| {
-                core.regions.add(region.run());
-                let region = region.protocol();
+            let disjoint = regions.iter().all(|region| {
+                core.regions.add(region.range());
+                let region = region.to_protocol();
                 region.is_none_or(|region| core.peer.add_region(region))
             });
-            match apart {
+            match disjoint {
                 true => Ok(()),
                 false => Err(Error::from(ErrorKind::Corrupt { what: "team" })),
             }
@@ -219,61 +224,72 @@ impl<'t> Membership<'t> {
     }
 
     /// Forms the team anew beneath suspended workers, and has their history played.
-    fn come_back(&mut self, station: &mut Station, why: &TeamError) -> Result<()> {
-        warn!(target: "plurix::team", team = self.team.name, error = %why, "the team forms anew; the workers here stay");
+    fn rejoin(&mut self, station: &mut Station, reason: &TeamError) -> Result<()> {
+        warn!(target: "plurix::team", team = self.team.name, error = %reason, "the team forms anew; the workers here stay");
         *self.restarts += 1;
-        self.end_threads();
-        let (ties, formation) = form::connect(station, self.team, self.door)?;
+        self.stop_epoch_threads();
+        let (resources, epoch) = join::connect(station, self.team, self.endpoint)?;
         // Others have taken it for dead, and it has another place now.
-        if formation.rank != self.formation.rank {
-            return Err(TeamError::ShortLog.into());
+        if epoch.rank != self.epoch.rank {
+            return Err(TeamError::ReplayIncomplete.into());
         }
-        self.formation = formation;
-        self.engine.renew(ties)?;
-        self.take_place(station)?;
-        let crew = self.crew();
-        let play = move |engine: &Engine| logging::play_history(engine, &crew);
-        self.threads.push(self.spawn("plurix-history", play)?);
+        self.epoch = epoch;
+        self.engine.begin_epoch(resources)?;
+        self.start_epoch(station)?;
+        let local_workers = self.local_workers();
+        let replay = move |engine: &Engine| message_logging::replay(engine, &local_workers);
+        self.threads.push(self.spawn("plurix-history", replay)?);
         Ok(())
     }
 }
 
-impl Care for Membership<'_> {
-    fn begin(&mut self, bell: Weak<Sender<()>>) {
+impl Supervisor for Membership<'_> {
+    fn on_start(&mut self, waker: Weak<Sender<()>>) {
         // Workers that spread go to other stations, which their threads cannot.
-        if let Some(bench) = self.bench.as_ref().filter(|_| !self.team.spread) {
-            self.engine.let_stay(bench, bell);
+        if let Some(parked) = self
+            .parked
+            .as_ref()
+            .filter(|_| !self.team.shrink_on_failure)
+        {
+            self.engine.enable_suspension(parked, waker);
         }
     }
 
-    fn attend(&mut self, station: &mut Station) -> Result<()> {
-        while let Some(why) = self.engine.suspension() {
-            let back = self.come_back(station, &why);
-            match back.as_ref().map_err(Error::kind) {
+    fn on_wakeup(&mut self, station: &mut Station) -> Result<()> {
+        while let Some(reason) = self.engine.suspension_cause() {
+            let rejoined = self.rejoin(station, &reason);
+            match rejoined.as_ref().map_err(Error::kind) {
                 // One more was lost.
-                Err(ErrorKind::Team(why)) if matches!(**why, TeamError::Lost { .. }) => {}
-                _ => back?,
+                Err(ErrorKind::Team(reason))
+                    if matches!(**reason, TeamError::PeerFailed { .. }) => {}
+                _ => rejoined?,
             }
         }
         Ok(())
     }
 
-    fn give_up(&mut self) {
+    fn abort(&mut self) {
         self.engine.abandon();
-        self.steps.iter().for_each(|steps| steps.stations.end());
+        self.tx_regions
+            .iter()
+            .for_each(|tx_regions| tx_regions.sessions.interrupt_all());
     }
 }
 
 /// Whether a station was lost, or something else that the next formation can do without.
-pub(super) fn is_loss(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::Team(why) if why.is_loss())
+pub(super) fn is_recoverable(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Team(reason) if reason.is_recoverable())
 }
 
 /// What the page server calls the team that begins, and the line that it goes on from. To meet again would
 /// not bring back one that was forgotten.
-fn ask(client: &LineClient) -> std::result::Result<(u64, Option<RecoveryLine>), TeamError> {
-    client.ask().map_err(|error| match error {
-        TeamError::LineLost(LineRefusal::OtherLine(line)) => TeamError::LineForgotten(line),
+fn latest_checkpoint(
+    connector: &CheckpointConnector,
+) -> std::result::Result<(u64, Option<TeamCheckpoint>), TeamError> {
+    connector.get_latest().map_err(|error| match error {
+        TeamError::CheckpointLost(TeamCheckpointError::BaseMismatch(checkpoint)) => {
+            TeamError::CheckpointExpired(checkpoint)
+        }
         error => error,
     })
 }

@@ -8,18 +8,18 @@ use std::time::{Duration, Instant};
 use plurix_net::handshake::{Client, ConnectError, Progress, ServerHandshake, connect};
 use plurix_net::{Address, Connection, Credentials, Listener, NetError};
 use plurix_wire::frame::HANDSHAKE_BYTES_MAX;
-use plurix_wire::message::peer::{Acknowledgement, Introduction};
+use plurix_wire::message::peer::{PeerHello, PeerHelloAck};
 use plurix_wire::{ClusterId, Rank};
 
 use super::TeamError;
-use crate::admin::hear;
+use crate::admin::wait_until;
 use crate::error::{ErrorKind, Result};
-use crate::session::HANDSHAKE_MAX;
+use crate::session::HANDSHAKE_TIMEOUT;
 
 /// A station on this machine that cannot be reached for so long, and lives, is on another one: it has found the
 /// page server through a tunnel.
-const ABSENT_MAX: Duration = Duration::from_secs(3);
-const LOOK_AGAIN: Duration = Duration::from_millis(1);
+const LOCAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_PERIOD: Duration = Duration::from_millis(1);
 /// Maximum pause between two attempts to connect to a station.
 const RETRY_MAX: Duration = Duration::from_millis(100);
 
@@ -27,12 +27,12 @@ const RETRY_MAX: Duration = Duration::from_millis(100);
 pub(super) type Links = Vec<Option<Connection>>;
 
 /// What a station must know to meet the others.
-pub(super) struct Meeting<'a> {
+pub(super) struct MeshBuilder<'a> {
     pub(super) listener: &'a Listener,
     pub(super) cluster: ClusterId,
     pub(super) credentials: &'a Credentials,
     /// On one host, stations speak through memory that both map.
-    pub(super) shares_memory: bool,
+    pub(super) shm_transport: bool,
     /// Names the team: the same at all its stations, and at nobody else.
     pub(super) team: u64,
     pub(super) rank: Rank,
@@ -42,12 +42,12 @@ pub(super) struct Meeting<'a> {
     pub(super) deadline: Instant,
 }
 
-impl Meeting<'_> {
+impl MeshBuilder<'_> {
     /// Connects to all other stations, and returns a connection for each rank except its own.
     ///
     /// `is_current` is called during every wait, with the ranks that are connected so far. If it
     /// returns `false`, or if a peer belongs to another membership epoch, the result is `None`.
-    pub(super) fn meet(
+    pub(super) fn connect_all(
         &self,
         mut is_current: impl FnMut(&[Rank]) -> Result<bool>,
     ) -> Result<Option<Links>> {
@@ -57,7 +57,7 @@ impl Meeting<'_> {
         links.resize_with(size, || None);
         let own = usize::from(self.rank.0);
         for (rank, address) in self.addresses.iter().enumerate().take(own) {
-            match self.join(address, &mut || is_current(&connected))? {
+            match self.connect_to(address, &mut || is_current(&connected))? {
                 Some(link) => links[rank] = Some(link),
                 None => return Ok(None),
             }
@@ -67,11 +67,11 @@ impl Meeting<'_> {
             if Instant::now() > self.deadline {
                 let missing = links[own + 1..].iter().position(Option::is_none);
                 let rank = Rank((own + 1 + missing.unwrap_or(0)) as u16);
-                return Err(TeamError::Absent(rank).into());
+                return Err(TeamError::JoinTimeout(rank).into());
             }
             match self.listener.accept(HANDSHAKE_BYTES_MAX) {
                 // Whoever fails to say who it is, is none of the team.
-                Ok(Some(connection)) => match self.welcome(connection) {
+                Ok(Some(connection)) => match self.accept_peer(connection) {
                     Ok(Some((rank, link))) => {
                         links[rank] = Some(link);
                         connected.push(Rank(rank as u16));
@@ -81,7 +81,7 @@ impl Meeting<'_> {
                     _ => {}
                 },
                 Ok(None) if !is_current(&connected)? => return Ok(None),
-                Ok(None) => std::thread::sleep(LOOK_AGAIN),
+                Ok(None) => std::thread::sleep(POLL_PERIOD),
                 Err(source) => return Err(TeamError::from(source).into()),
             }
         }
@@ -89,7 +89,7 @@ impl Meeting<'_> {
     }
 
     /// Connects to a station before this one.
-    fn join(
+    fn connect_to(
         &self,
         address: &Address,
         is_current: &mut impl FnMut() -> Result<bool>,
@@ -97,18 +97,18 @@ impl Meeting<'_> {
         let client = Client {
             credentials: self.credentials,
             cluster: Some(self.cluster),
-            shares_memory: self.shares_memory,
-            timeout: HANDSHAKE_MAX,
-            reads_only: false,
+            shm_transport: self.shm_transport,
+            timeout: HANDSHAKE_TIMEOUT,
+            read_only: false,
         };
-        let begin = Instant::now();
+        let start = Instant::now();
         let mut link = loop {
             // In another thread, because the attempt blocks if the peer's host has crashed.
             let (target, (sender, attempt)) = (address.clone(), channel());
             let spawned = client.spawn(move |client| drop(sender.send(connect(&target, client))));
             spawned.map_err(ErrorKind::system)?;
             let outcome = loop {
-                match attempt.recv_timeout(LOOK_AGAIN) {
+                match attempt.recv_timeout(POLL_PERIOD) {
                     Ok(outcome) => break outcome,
                     Err(RecvTimeoutError::Timeout) if is_current()? => {}
                     Err(_) => return Ok(None),
@@ -117,66 +117,66 @@ impl Meeting<'_> {
             match outcome {
                 Ok((link, _)) => break link,
                 Err(error @ ConnectError::Unreachable { .. })
-                    if address.is_local() && begin.elapsed() > ABSENT_MAX =>
+                    if address.is_local() && start.elapsed() > LOCAL_CONNECT_TIMEOUT =>
                 {
                     return Err(TeamError::Connect(Arc::new(error)).into());
                 }
-                Err(error) if error.is_passing() && Instant::now() < self.deadline => {
+                Err(error) if error.is_transient() && Instant::now() < self.deadline => {
                     if !is_current()? {
                         return Ok(None);
                     }
-                    std::thread::sleep((begin.elapsed() / 8).clamp(LOOK_AGAIN, RETRY_MAX));
+                    std::thread::sleep((start.elapsed() / 8).clamp(POLL_PERIOD, RETRY_MAX));
                 }
                 Err(error) => return Err(TeamError::Connect(Arc::new(error)).into()),
             }
         };
-        let introduction = Introduction {
+        let hello = PeerHello {
             team: self.team,
             rank: self.rank,
         };
-        if link.queue(&introduction).is_err() {
+        if link.queue(&hello).is_err() {
             return Ok(None);
         }
-        let deadline = (Instant::now() + HANDSHAKE_MAX).min(self.deadline);
+        let deadline = (Instant::now() + HANDSHAKE_TIMEOUT).min(self.deadline);
         while Instant::now() < deadline && is_current()? {
-            let until = Instant::now() + LOOK_AGAIN;
-            match hear(&mut link, until, Connection::next::<Acknowledgement>) {
-                Ok(Some(Acknowledgement(true))) => return Ok(Some(link)),
+            let until = Instant::now() + POLL_PERIOD;
+            match wait_until(&mut link, until, Connection::next::<PeerHelloAck>) {
+                Ok(Some(PeerHelloAck(true))) => return Ok(Some(link)),
                 Ok(None) => {}
-                Ok(Some(Acknowledgement(false))) | Err(_) => break,
+                Ok(Some(PeerHelloAck(false))) | Err(_) => break,
             }
         }
         Ok(None)
     }
 
     /// Shakes hands with who has connected; `None` if it belongs to another team.
-    fn welcome(&self, mut link: Connection) -> Result<Option<(usize, Connection)>, NetError> {
-        let deadline = (Instant::now() + HANDSHAKE_MAX).min(self.deadline);
+    fn accept_peer(&self, mut link: Connection) -> Result<Option<(usize, Connection)>, NetError> {
+        let deadline = (Instant::now() + HANDSHAKE_TIMEOUT).min(self.deadline);
         let mut handshake = ServerHandshake::new(self.cluster, self.credentials.clone());
-        let accepted = hear(&mut link, deadline, |link| {
+        let accepted = wait_until(&mut link, deadline, |link| {
             Ok(match handshake.advance(link)? {
                 Progress::Waiting => None,
                 Progress::Accepted => Some(true),
-                Progress::Rejected(_) | Progress::Elsewhere => Some(false),
+                Progress::Rejected(_) | Progress::Redirected => Some(false),
             })
         });
         if !matches!(accepted, Ok(Some(true))) {
-            link.refuse(deadline.saturating_duration_since(Instant::now()));
+            link.close_gracefully(deadline.saturating_duration_since(Instant::now()));
             return Ok(None);
         }
-        let introduction = hear(&mut link, deadline, Connection::next::<Introduction>)?;
-        let Some(Introduction { team, rank }) = introduction else {
+        let hello = wait_until(&mut link, deadline, Connection::next::<PeerHello>)?;
+        let Some(PeerHello { team, rank }) = hello else {
             return Ok(None);
         };
         let rank = usize::from(rank.0);
         let is_ours =
             team == self.team && rank > usize::from(self.rank.0) && rank < self.addresses.len();
-        link.queue(&Acknowledgement(is_ours))?;
+        link.queue(&PeerHelloAck(is_ours))?;
         while !link.flush()? {
             if Instant::now() > deadline {
                 return Ok(None);
             }
-            link.wait(LOOK_AGAIN)?;
+            link.wait(POLL_PERIOD)?;
         }
         Ok(is_ours.then_some((rank, link)))
     }
@@ -189,23 +189,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_turns_one_after_the_other_away_still_learns_that_its_team_is_over() {
+    fn stale_epoch_is_detected_while_rejecting_connections() {
         let listener = Listener::bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
         let address = listener.address().unwrap();
         for _ in 0..3 {
             drop(TcpStream::connect(address.to_string()).unwrap());
         }
-        let meeting = Meeting {
+        let mesh = MeshBuilder {
             listener: &listener,
             cluster: ClusterId::default(),
             credentials: &Credentials::default(),
-            shares_memory: false,
+            shm_transport: false,
             team: 1,
             rank: Rank(0),
             addresses: &[address.clone(), address],
             deadline: Instant::now() + Duration::from_secs(60),
         };
-        assert!(meeting.meet(|_| Ok(false)).unwrap().is_none());
+        assert!(mesh.connect_all(|_| Ok(false)).unwrap().is_none());
         let waiting = listener.accept(HANDSHAKE_BYTES_MAX).unwrap();
         assert!(waiting.is_some(), "it has not waited until nobody came");
     }

@@ -10,15 +10,15 @@
 //! programs that manage their own stations:
 //!
 //! ```
-//! use plurix::team::{Program, Region, Setup, TeamOptions, Turn, Worker};
+//! use plurix::team::{Program, Region, Setup, TeamOptions, Phase, Worker};
 //! use plurix::{Cluster, Result};
 //!
 //! /// Sums the numbers below `len`.
-//! struct Sum {
+//! struct Totals {
 //!     len: usize,
 //! }
 //!
-//! impl Program for Sum {
+//! impl Program for Totals {
 //!     type Data = Region<u64>;
 //!     type Output = u64;
 //!
@@ -26,23 +26,23 @@
 //!         setup.region(self.len)
 //!     }
 //!
-//!     fn phase(&self, worker: &mut Worker<'_>, numbers: &Region<u64>, phase: u64) -> Result<Turn<u64>> {
+//!     fn phase(&self, worker: &mut Worker<'_>, numbers: &Region<u64>, phase: u64) -> Result<Phase<u64>> {
 //!         let part = worker.part(self.len);
 //!         if phase == 0 {
 //!             let mut mine = worker.write(*numbers, part.clone())?;
 //!             mine.iter_mut().zip(part).for_each(|(number, at)| *number = at as u64);
-//!             return Ok(Turn::Next);
+//!             return Ok(Phase::Continue);
 //!         }
-//!         // Each looks at what its neighbour has written.
+//!         // Periodic looks at what its neighbour has written.
 //!         let other = worker.part(self.len);
 //!         let sum = worker.read(*numbers, other)?.iter().sum();
-//!         Ok(Turn::Done(worker.reduce(sum, |a: u64, b| a + b)?))
+//!         Ok(Phase::Done(worker.reduce(sum, |a: u64, b| a + b)?))
 //!     }
 //! }
 //!
 //! let cluster = Cluster::local(0)?;
 //! let options = TeamOptions::new("sum").workers(2);
-//! let done = plurix::team::run(cluster.address(), Default::default(), &options, &Sum { len: 10_000 })?;
+//! let done = plurix::team::run(cluster.address(), Default::default(), &options, &Totals { len: 10_000 })?;
 //! assert_eq!(done.outputs, [49_995_000, 49_995_000]);
 //! # Ok::<_, plurix::Error>(())
 //! ```
@@ -50,43 +50,43 @@
 //! Between two barriers, two workers must not touch the same byte if one of them writes it, unless a lock
 //! orders them: then it is not defined what is read. Within one station that is checked.
 
-mod common;
-mod courier;
+mod atomic_section;
+mod checkpoint;
+mod checkpoint_client;
+mod datagram_transport;
 mod discard;
 mod engine;
 mod fingerprint;
-mod form;
-mod gate;
+mod host_memory;
 #[doc(hidden)]
 pub mod job;
-mod keeper;
+mod join;
 mod launch;
 mod lifecycle;
-mod logging;
 mod membership;
 mod mesh;
+mod message_logging;
 mod monitor;
+mod poller;
 mod record;
-mod recovery_line;
 mod region;
 mod region_counts;
 mod reporter;
 mod run;
-mod stations;
 mod statistics;
-mod steps;
 mod threads;
 mod trace;
 mod transactional;
-mod untyped;
-mod waits;
+mod type_erasure;
+mod wait_time;
 mod watchdog;
 mod worker;
-mod workers;
+mod worker_sessions;
+mod worker_threads;
 
 use std::time::Duration;
 
-pub use plurix_memory::{Addresses, Cell, LockWord, Mechanism, Number};
+pub use plurix_memory::{Cell, FixedAddresses, LockWord, Mechanism, Number};
 use plurix_net::Address;
 use plurix_protocol::team::Settings;
 pub use plurix_protocol::team::{Consistency, Placement};
@@ -97,21 +97,21 @@ use crate::error::{ErrorKind, Result};
 use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
+pub use checkpoint::CheckpointPolicy;
 pub use engine::Counts;
 pub use launch::{Finished, launch};
 pub use lifecycle::remove;
 use record::REGIONS_MAX;
-pub use recovery_line::LineOptions;
 use region::RegionRecord;
 pub use region::{Region, RegionOptions};
 pub use region_counts::RegionCounts;
 pub use run::{Report, run};
 pub use statistics::{
-    RegionStatistics, StationStatistics, TeamStatistics, Told, names, statistics,
+    RegionStatistics, StationSample, StationStatistics, TeamStatistics, names, statistics,
 };
-pub use threads::run_by_threads;
-pub use trace::{Event, Teller, run_traced};
-pub use worker::{Locked, Worker};
+pub use threads::run_on_threads;
+pub use trace::{Event, TraceSink, run_traced};
+pub use worker::{LockGuard, Worker};
 
 /// An SPMD program: all of its state that outlives a phase is in the heap.
 pub trait Program: Sync {
@@ -131,14 +131,14 @@ pub trait Program: Sync {
         worker: &mut Worker<'_>,
         data: &Self::Data,
         phase: u64,
-    ) -> Result<Turn<Self::Output>>;
+    ) -> Result<Phase<Self::Output>>;
 }
 
 /// What follows a phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Turn<T> {
+pub enum Phase<T> {
     /// The next one.
-    Next,
+    Continue,
     /// Nothing: this is the result.
     Done(T),
 }
@@ -151,7 +151,7 @@ pub struct Setup<'a, 's> {
     /// That of all regions, whatever the program says.
     consistency: Option<Consistency>,
     /// Their unit, likewise.
-    unit_bytes: Option<usize>,
+    block_size: Option<usize>,
     regions: Vec<RegionRecord>,
     /// Pages that regions take without a heap; the first one is nobody's.
     pages: u64,
@@ -166,18 +166,18 @@ impl<'a, 's> Setup<'a, 's> {
         Self {
             heap: Some(tx),
             consistency: team.consistency,
-            unit_bytes: team.unit_bytes,
-            ..Self::alone(team.workers_in_all())
+            block_size: team.block_size,
+            ..Self::without_heap(team.total_workers())
         }
     }
 
     /// That of threads of one process.
-    fn alone(workers: usize) -> Self {
+    fn without_heap(workers: usize) -> Self {
         Self {
             heap: None,
             workers,
             consistency: None,
-            unit_bytes: None,
+            block_size: None,
             regions: Vec::new(),
             pages: 1,
             adopted: 0,
@@ -204,13 +204,13 @@ impl<'a, 's> Setup<'a, 's> {
     /// A region of `len` zeros that behaves as the options say.
     ///
     /// # Errors
-    /// As [`region`](Self::region); [`TeamError::BadRegion`] for options that make no sense.
+    /// As [`region`](Self::region); [`TeamError::InvalidRegion`] for options that make no sense.
     pub fn region_with<T: Plain>(
         &mut self,
         len: usize,
         options: &RegionOptions,
     ) -> Result<Region<T>> {
-        let options = self.admit(options)?;
+        let options = self.effective_options(options)?;
         let bytes = (len as u64).checked_mul(size_of::<T>() as u64);
         let bytes = bytes.filter(|bytes| *bytes < HEAP_BYTES_MAX);
         let bytes = bytes.ok_or(ErrorKind::OutOfMemory { bytes: u64::MAX })?;
@@ -227,12 +227,12 @@ impl<'a, 's> Setup<'a, 's> {
     }
 
     /// The options that one more region gets, if there may be one.
-    fn admit(&self, options: &RegionOptions) -> Result<RegionOptions> {
+    fn effective_options(&self, options: &RegionOptions) -> Result<RegionOptions> {
         let options = options
             .consistency(self.consistency.unwrap_or(options.consistency))
-            .unit_bytes(self.unit_bytes.unwrap_or(options.unit_bytes));
-        if !options.is_sound() {
-            return Err(TeamError::BadRegion.into());
+            .block_size(self.block_size.unwrap_or(options.block_size));
+        if !options.is_valid() {
+            return Err(TeamError::InvalidRegion.into());
         }
         if self.regions.len() == REGIONS_MAX {
             return Err(TeamError::TooManyRegions(REGIONS_MAX).into());
@@ -251,9 +251,9 @@ impl<'a, 's> Setup<'a, 's> {
         options: &RegionOptions,
     ) -> Result<()> {
         if memory.is_empty() {
-            return Err(TeamError::BadRegion.into());
+            return Err(TeamError::InvalidRegion.into());
         }
-        let options = self.admit(options)?;
+        let options = self.effective_options(options)?;
         let region = RegionRecord::new(memory.offset(), memory.len() as u64, &options);
         self.adopted |= 1 << self.regions.len();
         self.regions.push(region);
@@ -263,7 +263,7 @@ impl<'a, 's> Setup<'a, 's> {
     /// The transaction, for whatever else shall lie in the heap.
     ///
     /// # Errors
-    /// [`TeamError::NoHeap`] if there is none, as the program [runs by threads](run_by_threads) alone.
+    /// [`TeamError::NoHeap`] if there is none, as the program [runs by threads](run_on_threads) alone.
     pub fn transaction(&mut self) -> Result<&mut Transaction<'s>> {
         let tx = self.heap.as_deref_mut();
         tx.ok_or_else(|| TeamError::NoHeap.into())
@@ -287,39 +287,39 @@ pub struct TeamOptions {
     /// Whoever waits asks its connections for so long before it sleeps.
     pub spin: Duration,
     /// The team must be complete after so long.
-    pub patience: Duration,
+    pub join_timeout: Duration,
     /// On one host, stations speak through memory that both map, rather than over sockets.
-    pub shared_memory: bool,
+    pub shm_transport: bool,
     /// Stations that are all on one host have the same memory: what one stores, the others find at once, and no page is sent.
-    /// Where a region is [sequential](Consistency::Sequential), or stations [log](Self::logging), they do not.
-    pub common_memory: bool,
+    /// Where a region is [sequential](Consistency::Sequential), or stations [log](Self::message_logging), they do not.
+    pub share_host_memory: bool,
     /// Most pages that are asked for ahead when they are touched one after the other.
     pub read_ahead: u32,
     /// What workers see of each other's stores to all regions, whatever the program says of each.
     pub consistency: Option<Consistency>,
-    /// The [unit](RegionOptions::unit_bytes) of all regions, likewise.
-    pub unit_bytes: Option<usize>,
+    /// The [unit](RegionOptions::block_size) of all regions, likewise.
+    pub block_size: Option<usize>,
     /// When recovery lines are taken, from which the team goes on if it loses a station; with none it
     /// begins again.
-    pub lines: Option<LineOptions>,
+    pub checkpoints: Option<CheckpointPolicy>,
     /// Stations keep what their workers have stored since the newest line, and in which order all have had locks and counters: so
     /// many bytes at most. When another one is lost, their workers wait where they are, and only its successor computes again.
     ///
     /// For weak and sequential regions, and programs whose phases do the same when they receive the same. All of a slice that is
     /// lent to be changed counts as stored, so no other worker may write there meanwhile. Workers go back after all to a phase in
     /// which they have raced, by cells or by publishing and refreshing, or for which the log had no room. Where they
-    /// [spread](Self::spread), those that remain at their station begin their present phase anew.
-    pub logging: Option<u64>,
+    /// [spread](Self::shrink_on_failure), those that remain at their station begin their present phase anew.
+    pub message_logging: Option<u64>,
     /// When a station is lost, workers of the others run on with whatever is in memory until their phase ends, which
     /// that may keep from ending. After so long this process ends, so that whoever watches it starts another one; by
     /// default it waits. For processes that are a station and nothing else.
-    pub end_after: Option<Duration>,
+    pub exit_after_failure: Option<Duration>,
     /// When a station is lost, the others take its workers over and go on at once. Else they wait until
     /// another one has taken its place.
-    pub spread: bool,
+    pub shrink_on_failure: bool,
     /// The addresses at which this process finds regions, for programs that touch them by themselves; if `None`, the
     /// kernel chooses.
-    pub addresses: Option<Addresses>,
+    pub addresses: Option<FixedAddresses>,
     /// Is told why the team cannot go on, by whichever thread notices it, before workers run on with whatever is in
     /// memory. For processes that rather end than do that.
     pub on_failure: Option<fn(&TeamError)>,
@@ -327,7 +327,7 @@ pub struct TeamOptions {
     /// A team that goes back to a recovery line counts from there again.
     pub progress: Option<Ptr<u64>>,
     /// Identifies the program and its input, and must be the same on all stations. An unfinished
-    /// run with another fingerprint is not resumed: see [`TeamError::Changed`].
+    /// run with another fingerprint is not resumed: see [`TeamError::FingerprintMismatch`].
     ///
     /// If `None`, the default, a run is identified by the executable's contents, its command-line
     /// arguments and the program's type. Use [`fingerprint_of`](Self::fingerprint_of) if the input
@@ -336,7 +336,7 @@ pub struct TeamOptions {
     /// Print a notice to standard error when this station resumes an unfinished run. Default: on.
     pub announce_resume: bool,
     /// Keep the team in the heap after it has finished, until [`remove`] is called. A station that
-    /// arrives late then gets [`TeamError::Over`]. By default the last station to leave removes the
+    /// arrives late then gets [`TeamError::Finished`]. By default the last station to leave removes the
     /// team, and a station that arrives later starts a new run.
     pub retain: bool,
 }
@@ -352,16 +352,16 @@ impl TeamOptions {
             listen: None,
             mechanism: None,
             spin: Duration::from_millis(2),
-            patience: Duration::from_secs(30),
-            shared_memory: true,
-            common_memory: false,
+            join_timeout: Duration::from_secs(30),
+            shm_transport: true,
+            share_host_memory: false,
             read_ahead: Settings::default().read_ahead,
             consistency: None,
-            unit_bytes: None,
-            lines: None,
-            logging: None,
-            end_after: None,
-            spread: false,
+            block_size: None,
+            checkpoints: None,
+            message_logging: None,
+            exit_after_failure: None,
+            shrink_on_failure: false,
             addresses: None,
             on_failure: None,
             progress: None,
@@ -372,7 +372,7 @@ impl TeamOptions {
     }
 
     /// How many workers all stations have together.
-    fn workers_in_all(&self) -> usize {
+    fn total_workers(&self) -> usize {
         usize::from(self.stations) * usize::from(self.workers)
     }
 

@@ -1,6 +1,6 @@
 //! A team as the heap has it: who belongs to it and where they listen, and its regions.
 
-use plurix_wire::message::peer::TEAM_MAX;
+use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use std::ops::Range;
 
 use plurix_net::Address;
@@ -40,18 +40,18 @@ struct Record {
     is_set_up: u64,
     /// Some station has come to the end, and written down what it shall leave in the heap.
     is_over: u64,
-    slots: [Slot; TEAM_MAX as usize],
+    slots: [Slot; TEAM_SIZE_MAX as usize],
     region: [RegionRecord; REGIONS_MAX],
 }
 
 /// A team all of whose stations live.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Formation {
+pub(super) struct Epoch {
     /// This station's place among those that make it up: fewer than the team had at first, if the others
     /// have taken over the workers of those that were lost.
     pub(super) rank: u16,
     /// Names this formation: it follows from the lives of its stations.
-    pub(super) key: u64,
+    pub(super) id: u64,
     pub(super) addresses: Vec<Address>,
     /// The incarnation of each station, by rank.
     pub(super) incarnations: Vec<Incarnation>,
@@ -59,7 +59,7 @@ pub(super) struct Formation {
     pub(super) team: TeamId,
 }
 
-impl Formation {
+impl Epoch {
     /// How many stations make it up.
     pub(super) fn size(&self) -> u16 {
         self.addresses.len() as u16
@@ -73,15 +73,15 @@ impl Formation {
 }
 
 /// Gives this station a place in a team whose stations do not speak with each other.
-pub(super) fn take_place(station: &mut Station, team: &TeamOptions) -> Result<u16> {
+pub(super) fn acquire_rank(station: &mut Station, team: &TeamOptions) -> Result<u16> {
     station.latest()?;
     station.transaction(|tx| claim_rank(tx, team))
 }
 
-/// Gives this station a rank, unless it has one. Its address is published later, by [`enlist`].
+/// Gives this station a rank, unless it has one. Its address is published later, by [`register`].
 pub(super) fn claim_rank(tx: &mut Transaction<'_>, team: &TeamOptions) -> Result<u16> {
-    let (record, _, rank, is_in) = find_place(tx, team)?;
-    if !is_in {
+    let (record, _, rank, has_rank) = find_rank(tx, team)?;
+    if !has_rank {
         let mut slot = Slot::new_zeroed();
         slot.incarnation = tx.incarnation().0;
         tx.get_mut(record)?.slots[rank] = slot;
@@ -90,42 +90,56 @@ pub(super) fn claim_rank(tx: &mut Transaction<'_>, team: &TeamOptions) -> Result
 }
 
 /// Whether a station of a team that was complete has died.
-pub(super) fn lacks_one(tx: &Transaction<'_>, name: &str) -> Result<bool> {
+pub(super) fn has_failed_station(tx: &Transaction<'_>, name: &str) -> Result<bool> {
     let team = stations(tx, name)?;
-    let lives = team.filter(|team| !team.is_over).map(|team| team.lives);
-    let lives: Option<Vec<_>> = lives.into_iter().flatten().collect();
-    Ok(lives.is_some_and(|lives| lives.iter().any(|life| !tx.is_alive(*life))))
+    let incarnations = team
+        .filter(|team| !team.is_over)
+        .map(|team| team.incarnations);
+    let incarnations: Option<Vec<_>> = incarnations.into_iter().flatten().collect();
+    Ok(incarnations.is_some_and(|incarnations| {
+        incarnations
+            .iter()
+            .any(|incarnation| !tx.is_alive(*incarnation))
+    }))
 }
 
 /// The team's record, the lives that have its places, the place that this station has or can take, and whether it
 /// has it.
-fn find_place(
+fn find_rank(
     tx: &mut Transaction<'_>,
     team: &TeamOptions,
 ) -> Result<(Ptr<Record>, Vec<u64>, usize, bool)> {
     // Only a finished team is removed.
     let record = tx.find_root::<Record>(&format!("{PREFIX}{}", team.name))?;
-    let record = record.ok_or(TeamError::Over)?;
+    let record = record.ok_or(TeamError::Finished)?;
     let own = tx.incarnation().0;
     let found = tx.get(record)?;
     if found.size != u64::from(team.stations) {
-        let (found, wanted) = (found.size as u16, team.stations);
-        return Err(TeamError::OtherSize { found, wanted }.into());
+        let (found, expected) = (found.size as u16, team.stations);
+        return Err(TeamError::SizeMismatch {
+            found,
+            requested: expected,
+        }
+        .into());
     }
     if found.is_over != 0 {
-        return Err(TeamError::Over.into());
+        return Err(TeamError::Finished.into());
     }
     let slots = &found.slots[..usize::from(team.stations)];
-    let lives: Vec<u64> = slots.iter().map(|slot| slot.incarnation).collect();
-    let place = lives.iter().position(|life| *life == own);
+    let incarnations: Vec<u64> = slots.iter().map(|slot| slot.incarnation).collect();
+    let own_rank = incarnations
+        .iter()
+        .position(|incarnation| *incarnation == own);
     let left = lifecycle::departures(tx, &team.name)?;
     let free = || {
-        lives
+        incarnations
             .iter()
-            .position(|life| !is_alive(tx, *life) || left.contains(life))
+            .position(|incarnation| !is_alive(tx, *incarnation) || left.contains(incarnation))
     };
-    let rank = place.or_else(free).ok_or(TeamError::Full(team.stations))?;
-    Ok((record, lives, rank, place.is_some()))
+    let rank = own_rank
+        .or_else(free)
+        .ok_or(TeamError::Full(team.stations))?;
+    Ok((record, incarnations, rank, own_rank.is_some()))
 }
 
 /// Fails unless the transaction belongs to `incarnation`. A station that was declared failed rejoins
@@ -140,33 +154,35 @@ pub(super) fn fence(tx: &Transaction<'_>, incarnation: Incarnation) -> Result<()
 
 /// Number of the team's ranks that no live station holds.
 pub(super) fn vacancies(tx: &Transaction<'_>, name: &str) -> Result<usize> {
-    let lives = stations(tx, name)?.into_iter().flat_map(|team| team.lives);
-    Ok(lives
-        .filter(|life| life.is_none_or(|life| !tx.is_alive(life)))
+    let incarnations = stations(tx, name)?
+        .into_iter()
+        .flat_map(|team| team.incarnations);
+    Ok(incarnations
+        .filter(|incarnation| incarnation.is_none_or(|incarnation| !tx.is_alive(incarnation)))
         .count())
 }
 
-fn is_alive(tx: &Transaction<'_>, life: u64) -> bool {
-    life != 0 && tx.is_alive(Incarnation(life))
+fn is_alive(tx: &Transaction<'_>, incarnation: u64) -> bool {
+    incarnation != 0 && tx.is_alive(Incarnation(incarnation))
 }
 
 /// Enters this station into the team, in the place of one that is dead or missing, or changes its address
 /// there, and returns who is in it once it is complete.
-pub(super) fn enlist(
+pub(super) fn register(
     station: &mut Station,
     team: &TeamOptions,
     address: &Address,
     incarnation: Incarnation,
-) -> Result<Option<Formation>> {
+) -> Result<Option<Epoch>> {
     let text = address.to_string();
     if text.len() > ADDRESS_BYTES_MAX {
-        return Err(TeamError::LongAddress(text).into());
+        return Err(TeamError::AddressTooLong(text).into());
     }
     station.transaction(|tx| {
         fence(tx, incarnation)?;
-        let (record, lives, rank, is_in) = find_place(tx, team)?;
+        let (record, incarnations, rank, has_rank) = find_rank(tx, team)?;
         let slot = &tx.get(record)?.slots[rank];
-        if !is_in || slot.address_bytes == 0 || address_of(slot)? != *address {
+        if !has_rank || slot.address_bytes == 0 || address_of(slot)? != *address {
             let mut slot = Slot::new_zeroed();
             slot.incarnation = tx.incarnation().0;
             slot.address_bytes = text.len() as u64;
@@ -176,35 +192,38 @@ pub(super) fn enlist(
             return Ok(None);
         }
         // Before setup all must have come; after that, whoever is left can go on.
-        let may_lack = team.spread && tx.get(record)?.is_set_up == 1;
-        let places = 0..lives.len();
-        let living: Vec<usize> = places.filter(|at| is_alive(tx, lives[*at])).collect();
-        if living.len() < lives.len() && !may_lack {
+        let may_shrink = team.shrink_on_failure && tx.get(record)?.is_set_up == 1;
+        let ranks = 0..incarnations.len();
+        let live: Vec<usize> = ranks.filter(|at| is_alive(tx, incarnations[*at])).collect();
+        if live.len() < incarnations.len() && !may_shrink {
             return Ok(None);
         }
         let record_now = tx.get(record)?;
-        if living
+        if live
             .iter()
             .any(|at| record_now.slots[*at].address_bytes == 0)
         {
             return Ok(None);
         }
-        let addresses = living.iter().map(|at| address_of(&record_now.slots[*at]));
+        let addresses = live.iter().map(|at| address_of(&record_now.slots[*at]));
         let addresses = addresses.collect::<Result<_>>()?;
-        let before = living.iter().filter(|at| **at < rank);
-        let incarnations: Vec<_> = living.iter().map(|at| Incarnation(lives[*at])).collect();
-        let key = incarnations
+        let before = live.iter().filter(|at| **at < rank);
+        let members: Vec<_> = live
             .iter()
-            .fold(0xcbf2_9ce4_8422_2325, |hash: u64, life| {
-                (hash ^ life.0).wrapping_mul(0x0100_0000_01b3)
+            .map(|at| Incarnation(incarnations[*at]))
+            .collect();
+        let id = members
+            .iter()
+            .fold(0xcbf2_9ce4_8422_2325, |hash: u64, incarnation| {
+                (hash ^ incarnation.0).wrapping_mul(0x0100_0000_01b3)
             });
         let rank = before.count() as u16;
-        Ok(Some(Formation {
+        Ok(Some(Epoch {
             rank,
-            key,
+            id,
             addresses,
             team: lifecycle::id(tx, &team.name)?.or_corrupt("team")?,
-            incarnations,
+            incarnations: members,
         }))
     })
 }
@@ -255,7 +274,7 @@ pub(super) fn set_up(tx: &mut Transaction<'_>, name: &str, regions: &[RegionReco
 }
 
 /// Writes down that the team has come to its end: nobody can enter it any more.
-pub(super) fn end(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
+pub(super) fn mark_finished(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
     let record = tx.root::<Record>(&format!("{PREFIX}{name}"))?;
     if tx.get(record)?.is_over == 0 {
         tx.get_mut(record)?.is_over = 1;
@@ -265,23 +284,24 @@ pub(super) fn end(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
 
 /// Who is in a team.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Stations {
+pub(super) struct Roster {
     pub(super) is_over: bool,
     /// The life that has each place, if any has.
-    pub(super) lives: Vec<Option<Incarnation>>,
+    pub(super) incarnations: Vec<Option<Incarnation>>,
 }
 
 /// Who is in a team, if there is one of this name.
-pub(super) fn stations(tx: &Transaction<'_>, name: &str) -> Result<Option<Stations>> {
+pub(super) fn stations(tx: &Transaction<'_>, name: &str) -> Result<Option<Roster>> {
     let Some(record) = tx.find_root::<Record>(&format!("{PREFIX}{name}"))? else {
         return Ok(None);
     };
     let record = tx.get(record)?;
     let slots = record.slots.get(..record.size as usize);
     let slots = slots.or_corrupt("team")?;
-    let life = |slot: &Slot| (slot.incarnation != 0).then_some(Incarnation(slot.incarnation));
-    Ok(Some(Stations {
+    let incarnation =
+        |slot: &Slot| (slot.incarnation != 0).then_some(Incarnation(slot.incarnation));
+    Ok(Some(Roster {
         is_over: record.is_over != 0,
-        lives: slots.iter().map(life).collect(),
+        incarnations: slots.iter().map(incarnation).collect(),
     }))
 }

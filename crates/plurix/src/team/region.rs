@@ -6,7 +6,7 @@ use std::marker::PhantomData;
 use std::ops::Range;
 
 use plurix_protocol::team::{self as protocol, Consistency, Placement};
-use plurix_wire::message::PageRun;
+use plurix_wire::message::PageRange;
 use plurix_wire::{PAGE_BYTES, PageNumber};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
@@ -20,7 +20,7 @@ use crate::plain::{Layout, Plain};
 pub struct Region<T: Plain>([u64; 2], PhantomData<fn() -> T>);
 
 /// A region begins with a page, so that its consistency has room in the low bits of the offset.
-const IN_PAGE: u64 = PAGE_BYTES as u64 - 1;
+const PAGE_OFFSET_MASK: u64 = PAGE_BYTES as u64 - 1;
 
 impl<T: Plain> Region<T> {
     pub(super) fn at(offset: u64, len: usize, consistency: Consistency) -> Self {
@@ -42,13 +42,13 @@ impl<T: Plain> Region<T> {
     /// Where it begins, in bytes from the start of the heap.
     #[must_use]
     pub fn offset(self) -> u64 {
-        self.0[0] & !IN_PAGE
+        self.0[0] & !PAGE_OFFSET_MASK
     }
 
     /// What is seen of what others write.
     #[must_use]
     pub fn consistency(self) -> Consistency {
-        let consistency = Consistency::ALL.get((self.0[0] & IN_PAGE) as usize);
+        let consistency = Consistency::ALL.get((self.0[0] & PAGE_OFFSET_MASK) as usize);
         consistency.copied().unwrap_or_default()
     }
 
@@ -60,7 +60,7 @@ impl<T: Plain> Region<T> {
     }
 
     /// The pages that hold the values of a range.
-    pub(super) fn pages(self, range: &Range<usize>) -> Option<PageRun> {
+    pub(super) fn pages(self, range: &Range<usize>) -> Option<PageRange> {
         let (offset, count) = self.locate(range)?;
         let bytes = (count as u64).checked_mul(size_of::<T>() as u64)?;
         if bytes == 0 {
@@ -68,7 +68,7 @@ impl<T: Plain> Region<T> {
         }
         let first = offset / PAGE_BYTES as u64;
         let last = offset.checked_add(bytes - 1)? / PAGE_BYTES as u64;
-        Some(PageRun {
+        Some(PageRange {
             first: PageNumber(u32::try_from(first).ok()?),
             count: u32::try_from(last - first + 1).ok()?,
         })
@@ -82,7 +82,7 @@ impl<T: Plain> fmt::Debug for Region<T> {
 }
 
 impl<T: Plain> Plain for Region<T> {
-    const LAYOUT: Layout = <T as Plain>::LAYOUT.text("region");
+    const LAYOUT: Layout = <T as Plain>::LAYOUT.hash_str("region");
 }
 
 /// How a region behaves. The defaults suit arrays that each worker has its part of.
@@ -94,7 +94,7 @@ pub struct RegionOptions {
     /// Where its pages are kept at first.
     pub placement: Placement,
     /// What one fault fetches, in bytes: 4 KiB to 64 KiB, a power of two.
-    pub unit_bytes: usize,
+    pub block_size: usize,
 }
 
 impl Default for RegionOptions {
@@ -102,7 +102,7 @@ impl Default for RegionOptions {
         Self {
             consistency: Consistency::default(),
             placement: Placement::default(),
-            unit_bytes: PAGE_BYTES,
+            block_size: PAGE_BYTES,
         }
     }
 }
@@ -124,14 +124,14 @@ impl RegionOptions {
 
     /// With one fault for so many bytes.
     #[must_use]
-    pub fn unit_bytes(mut self, bytes: usize) -> Self {
-        self.unit_bytes = bytes;
+    pub fn block_size(mut self, bytes: usize) -> Self {
+        self.block_size = bytes;
         self
     }
 
-    pub(super) fn is_sound(&self) -> bool {
-        self.unit_bytes.is_power_of_two()
-            && (PAGE_BYTES..=16 * PAGE_BYTES).contains(&self.unit_bytes)
+    pub(super) fn is_valid(&self) -> bool {
+        self.block_size.is_power_of_two()
+            && (PAGE_BYTES..=16 * PAGE_BYTES).contains(&self.block_size)
             && self.placement != Placement::Cyclic(0)
     }
 }
@@ -141,28 +141,28 @@ impl RegionOptions {
 pub(super) struct RegionRecord {
     first: u32,
     pages: u32,
-    unit: u32,
+    block_pages: u32,
     /// 0 for first touch, 1 for blocks, 2 for cyclic.
     placement: u32,
     /// Pages in turn, if cyclic.
-    turn: u32,
+    stripe_pages: u32,
     /// 0 for weak, 1 for sequential, 2 for transactional.
     consistency: u32,
 }
 
 impl RegionRecord {
     pub(super) fn new(offset: u64, pages: u64, options: &RegionOptions) -> Self {
-        let (placement, turn) = match options.placement {
+        let (placement, stripe_pages) = match options.placement {
             Placement::FirstTouch => (0, 0),
             Placement::Block => (1, 0),
-            Placement::Cyclic(turn) => (2, turn),
+            Placement::Cyclic(stripe_pages) => (2, stripe_pages),
         };
         Self {
             first: (offset / PAGE_BYTES as u64) as u32,
             pages: pages as u32,
-            unit: (options.unit_bytes / PAGE_BYTES) as u32,
+            block_pages: (options.block_size / PAGE_BYTES) as u32,
             placement,
-            turn,
+            stripe_pages,
             consistency: match options.consistency {
                 Consistency::Weak => 0,
                 Consistency::Sequential => 1,
@@ -179,8 +179,8 @@ impl RegionRecord {
     }
 
     /// Its pages.
-    pub(super) fn run(&self) -> PageRun {
-        PageRun::new(PageNumber(self.first), self.pages)
+    pub(super) fn range(&self) -> PageRange {
+        PageRange::new(PageNumber(self.first), self.pages)
     }
 
     /// Its size.
@@ -189,7 +189,7 @@ impl RegionRecord {
     }
 
     /// As the protocol of shared pages knows it; `None` if it knows no such consistency.
-    pub(super) fn protocol(&self) -> Option<protocol::Region> {
+    pub(super) fn to_protocol(&self) -> Option<protocol::Region> {
         let consistency = match self.consistency {
             0 => Consistency::Weak,
             1 => Consistency::Sequential,
@@ -198,12 +198,12 @@ impl RegionRecord {
         };
         Some(protocol::Region {
             consistency,
-            run: self.run(),
-            unit: self.unit,
+            range: self.range(),
+            block_pages: self.block_pages,
             placement: match self.placement {
                 0 => Placement::FirstTouch,
                 1 => Placement::Block,
-                _ => Placement::Cyclic(self.turn),
+                _ => Placement::Cyclic(self.stripe_pages),
             },
         })
     }

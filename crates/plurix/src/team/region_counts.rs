@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use plurix_memory::Access;
-use plurix_wire::message::PageRun;
+use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{SequentialMessage, ToPeer, WeakMessage};
 use plurix_wire::{PageNumber, Section, WriteSet};
 
@@ -34,7 +34,7 @@ pub struct RegionCounts {
 
 impl RegionCounts {
     /// Those of two stations.
-    pub(super) fn and(self, other: &Self) -> Self {
+    pub(super) fn merge(self, other: &Self) -> Self {
         Self {
             loads: self.loads + other.loads,
             stores: self.stores + other.stores,
@@ -50,44 +50,48 @@ impl RegionCounts {
 
 /// Those of all regions, as the program has made them.
 #[derive(Debug, Default)]
-pub(super) struct RegionTable(Vec<(PageRun, RegionCounts)>);
+pub(super) struct RegionTable(Vec<(PageRange, RegionCounts)>);
 
-fn holds(run: PageRun, page: PageNumber) -> bool {
-    page.0.wrapping_sub(run.first.0) < run.count
+fn contains(range: PageRange, page: PageNumber) -> bool {
+    page.0.wrapping_sub(range.first.0) < range.count
 }
 
-impl FromIterator<PageRun> for RegionTable {
-    fn from_iter<I: IntoIterator<Item = PageRun>>(regions: I) -> Self {
+impl FromIterator<PageRange> for RegionTable {
+    fn from_iter<I: IntoIterator<Item = PageRange>>(regions: I) -> Self {
         let regions = regions.into_iter();
-        Self(regions.map(|run| (run, RegionCounts::default())).collect())
+        Self(
+            regions
+                .map(|range| (range, RegionCounts::default()))
+                .collect(),
+        )
     }
 }
 
 impl RegionTable {
     /// Adds a region, unless it is there.
-    pub(super) fn add(&mut self, run: PageRun) {
-        if self.at(run.first).is_none() {
-            self.0.push((run, RegionCounts::default()));
+    pub(super) fn add(&mut self, range: PageRange) {
+        if self.counts_for(range.first).is_none() {
+            self.0.push((range, RegionCounts::default()));
         }
     }
 
     /// Keeps of how many pages the station was told, for that is counted anew.
-    pub(super) fn carry_over(&mut self, told: &[(PageRun, u64)]) {
-        for (at, counts) in self.counts(told).into_iter().enumerate() {
-            self.0[at].1 = counts;
+    pub(super) fn carry_over(&mut self, write_notices: &[(PageRange, u64)]) {
+        for (index, counts) in self.counts(write_notices).into_iter().enumerate() {
+            self.0[index].1 = counts;
         }
     }
 
     /// The region of a page. There are few.
-    fn at(&mut self, page: PageNumber) -> Option<&mut RegionCounts> {
-        let region = self.0.iter_mut().find(|(run, _)| holds(*run, page));
+    fn counts_for(&mut self, page: PageNumber) -> Option<&mut RegionCounts> {
+        let region = self.0.iter_mut().find(|(range, _)| contains(*range, page));
         region.map(|(_, counts)| counts)
     }
 
     /// A worker waits for a page.
-    pub(super) fn miss(&mut self, page: PageNumber, wants: Access) {
-        if let Some(counts) = self.at(page) {
-            match wants {
+    pub(super) fn record_fault(&mut self, page: PageNumber, access: Access) {
+        if let Some(counts) = self.counts_for(page) {
+            match access {
                 Access::Write => counts.stores += 1,
                 _ => counts.loads += 1,
             }
@@ -95,25 +99,25 @@ impl RegionTable {
     }
 
     /// It has waited so long.
-    pub(super) fn wait(&mut self, page: PageNumber, ns: u64) {
-        if let Some(counts) = self.at(page) {
+    pub(super) fn record_wait(&mut self, page: PageNumber, ns: u64) {
+        if let Some(counts) = self.counts_for(page) {
             counts.waited_ns += ns;
         }
     }
 
     /// A transaction has waited so long for a page, which it had to load.
-    pub(super) fn load(&mut self, page: PageNumber, time: Duration) {
-        self.miss(page, Access::Read);
-        self.wait(page, time.as_nanos() as u64);
-        if let Some(counts) = self.at(page) {
+    pub(super) fn record_load(&mut self, page: PageNumber, time: Duration) {
+        self.record_fault(page, Access::Read);
+        self.record_wait(page, time.as_nanos() as u64);
+        if let Some(counts) = self.counts_for(page) {
             counts.fetches += 1;
         }
     }
 
     /// A transaction is to commit this.
-    pub(super) fn commit(&mut self, writes: &WriteSet) {
-        for (run, counts) in &mut self.0 {
-            let is_here = |section: &Section<'_>| holds(*run, section.page());
+    pub(super) fn record_commit(&mut self, writes: &WriteSet) {
+        for (range, counts) in &mut self.0 {
+            let is_here = |section: &Section<'_>| contains(*range, section.page());
             let bytes = writes
                 .sections()
                 .filter(is_here)
@@ -125,18 +129,20 @@ impl RegionTable {
     }
 
     /// A message is sent.
-    pub(super) fn send(&mut self, message: &ToPeer) {
+    pub(super) fn record_send(&mut self, message: &ToPeer) {
         let (page, fetches, diffs, bytes) = match message {
-            ToPeer::Weak(WeakMessage::Fetch { run, .. }) => (run.first, 1, 0, 0),
-            ToPeer::Sequential(SequentialMessage::Want(want)) => (want.run.first, 1, 0, 0),
+            ToPeer::Weak(WeakMessage::Fetch { range, .. }) => (range.first, 1, 0, 0),
+            ToPeer::Sequential(SequentialMessage::Request(request)) => {
+                (request.range.first, 1, 0, 0)
+            }
             ToPeer::Weak(WeakMessage::Pages { pages, .. })
             | ToPeer::Sequential(
-                SequentialMessage::Copies(pages) | SequentialMessage::Renewed(pages),
-            ) => (pages.run.first, 0, 0, pages.bytes.len()),
+                SequentialMessage::ReadCopies(pages) | SequentialMessage::Push(pages),
+            ) => (pages.range.first, 0, 0, pages.bytes.len()),
             ToPeer::Sequential(SequentialMessage::Grant(grant)) => {
-                (grant.pages.run.first, 0, 0, grant.pages.bytes.len())
+                (grant.pages.range.first, 0, 0, grant.pages.bytes.len())
             }
-            ToPeer::Weak(WeakMessage::Changes(changes)) => {
+            ToPeer::Weak(WeakMessage::Diffs(changes)) => {
                 let Some(first) = changes.diffs.pages().next() else {
                     return;
                 };
@@ -144,7 +150,7 @@ impl RegionTable {
             }
             _ => return,
         };
-        if let Some(counts) = self.at(page) {
+        if let Some(counts) = self.counts_for(page) {
             counts.fetches += fetches;
             counts.diffs += diffs;
             counts.bytes += bytes as u64;
@@ -152,10 +158,12 @@ impl RegionTable {
     }
 
     /// All counts, given of how many pages of each region the station was told.
-    pub(super) fn counts(&self, told: &[(PageRun, u64)]) -> Vec<RegionCounts> {
-        let told = |run: &PageRun| told.iter().find(|(region, _)| region == run);
-        let regions = self.0.iter().map(|(run, counts)| RegionCounts {
-            invalidations: counts.invalidations + told(run).map_or(0, |(_, pages)| *pages),
+    pub(super) fn counts(&self, write_notices: &[(PageRange, u64)]) -> Vec<RegionCounts> {
+        let write_notices =
+            |range: &PageRange| write_notices.iter().find(|(region, _)| region == range);
+        let regions = self.0.iter().map(|(range, counts)| RegionCounts {
+            invalidations: counts.invalidations
+                + write_notices(range).map_or(0, |(_, pages)| *pages),
             ..*counts
         });
         regions.collect()

@@ -9,42 +9,42 @@ use plurix_wire::Incarnation;
 use tracing::error;
 use zerocopy::FromZeros;
 
-use super::stations::Tally;
 use super::statistics::{self, Slot};
-use super::waits::{Waits, ns};
+use super::wait_time::{WaitTimes, ns};
 use super::watchdog::Warnings;
-use super::workers::Care;
+use super::worker_sessions::SessionCounters;
+use super::worker_threads::Supervisor;
 use super::{Consistency, Counts, RegionCounts, TeamOptions};
-use crate::error::{ErrorKind, Result, is_of_station};
+use crate::error::{ErrorKind, Result, is_station_error};
 use crate::ptr::Ptr;
 use crate::station::Station;
 
 /// How a process ends whose workers do not.
-const STUCK: i32 = 75;
+const EXIT_STUCK: i32 = 75;
 /// How often the heap hears how far a team is, if it shall be.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(100);
 /// How often the heap hears what a station does.
 const STATISTICS_PERIOD: Duration = Duration::from_millis(250);
 
 /// What a station has done for its team so far.
-pub(super) struct Counted {
+pub(super) struct Totals {
     pub(super) counts: Counts,
     /// Recovery lines that were taken,
-    pub(super) lines: u64,
+    pub(super) checkpoints: u64,
     /// its pages in them,
-    pub(super) line_pages: u64,
+    pub(super) checkpoint_pages: u64,
     /// and those of these that the page server had heard pass.
-    pub(super) overheard_pages: u64,
+    pub(super) snooped_pages: u64,
     /// By region, as far as that is known.
     pub(super) regions: Vec<RegionCounts>,
 }
 
-impl Counted {
+impl Totals {
     /// With what stations beside this one have done, by which its workers took steps.
-    pub(super) fn and(mut self, tally: &Tally) -> Self {
-        self.counts = self.counts.and(&tally.counts());
-        let regions = self.regions.iter_mut().zip(tally.regions());
-        regions.for_each(|(region, stepped)| *region = region.and(&stepped));
+    pub(super) fn merge(mut self, sessions: &SessionCounters) -> Self {
+        self.counts = self.counts.merge(&sessions.counts());
+        let regions = self.regions.iter_mut().zip(sessions.regions());
+        regions.for_each(|(region, extra)| *region = region.merge(&extra));
         self
     }
 }
@@ -52,8 +52,8 @@ impl Counted {
 /// Reports what a station's workers do.
 pub(super) struct Reporter<'t> {
     /// Nothing is reported of a team that has failed: it begins again, or has ended, which is soon known.
-    pub(super) counted: &'t dyn Fn() -> Option<Counted>,
-    pub(super) waits: &'t Waits,
+    pub(super) totals: &'t dyn Fn() -> Option<Totals>,
+    pub(super) waits: &'t WaitTimes,
     /// How many phases they have run,
     pub(super) phases: &'t AtomicU64,
     /// and with which they began.
@@ -61,7 +61,7 @@ pub(super) struct Reporter<'t> {
 }
 
 /// Where to, and what was reported last.
-struct Reported {
+struct ReportState {
     /// The incarnation that looked up the pointers below.
     incarnation: Incarnation,
     progress: Option<Ptr<u64>>,
@@ -69,7 +69,7 @@ struct Reported {
     progress_due: Instant,
     slot: Option<Ptr<Slot>>,
     regions: Option<Ptr<[RegionCounts]>>,
-    began: u64,
+    start_commit: u64,
     computed: Vec<Duration>,
     busiest: Duration,
     statistics_due: Instant,
@@ -82,20 +82,20 @@ impl Reporter<'_> {
         station: &mut Station,
         team: &TeamOptions,
         rank: u16,
-        (bell, care): (&Receiver<()>, &mut dyn Care),
+        (wakeups, supervisor): (&Receiver<()>, &mut dyn Supervisor),
     ) -> Result<()> {
         let incarnation = station.incarnation();
         let slot = station.transaction(|tx| statistics::slot(tx, &team.name, rank));
         let regions = station.transaction(|tx| statistics::region_slots(tx, &team.name, rank));
         let now = Instant::now();
-        let mut last = Reported {
+        let mut last = ReportState {
             incarnation,
             progress: team.progress.filter(|_| rank == 0),
             phases: None,
             progress_due: now + PROGRESS_PERIOD,
-            slot: passed_over(slot)?.flatten(),
-            regions: passed_over(regions)?.flatten(),
-            began: station.snapshot().0,
+            slot: ignore_unless_fatal(slot)?.flatten(),
+            regions: ignore_unless_fatal(regions)?.flatten(),
+            start_commit: station.snapshot().0,
             computed: vec![Duration::ZERO; self.waits.count()],
             busiest: Duration::ZERO,
             statistics_due: now + STATISTICS_PERIOD,
@@ -106,19 +106,22 @@ impl Reporter<'_> {
         let mut warnings =
             is_transactional.then(|| Warnings::new(station.watch_session(), &team.name));
         loop {
-            match bell.recv_timeout(last.pause()) {
-                Ok(()) => care.attend(station)?,
+            match wakeups.recv_timeout(last.time_until_due()) {
+                Ok(()) => supervisor.on_wakeup(station)?,
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
             }
             let now = Instant::now();
-            if (self.counted)().is_some() {
+            if (self.totals)().is_some() {
                 failed = None;
             } else {
                 let since = *failed.get_or_insert(now);
-                if team.end_after.is_some_and(|limit| now - since > limit) {
+                if team
+                    .exit_after_failure
+                    .is_some_and(|limit| now - since > limit)
+                {
                     error!(target: "plurix::team", team = team.name, "a worker does not end");
-                    std::process::exit(STUCK);
+                    std::process::exit(EXIT_STUCK);
                 }
             }
             if last.progress.is_some() && now >= last.progress_due {
@@ -127,17 +130,17 @@ impl Reporter<'_> {
             }
             if now >= last.statistics_due {
                 last.statistics_due = now + STATISTICS_PERIOD;
-                passed_over(self.report_statistics(station, &mut last))?;
+                ignore_unless_fatal(self.report_statistics(station, &mut last))?;
                 if let Some(warnings) = &mut warnings {
-                    passed_over(warnings.check_vacancies(station, team.stations))?;
+                    ignore_unless_fatal(warnings.check_vacancies(station, team.stations))?;
                 }
             }
         }
-        passed_over(self.report_statistics(station, &mut last))?;
+        ignore_unless_fatal(self.report_statistics(station, &mut last))?;
         Ok(())
     }
 
-    fn report_progress(&self, station: &mut Station, last: &mut Reported) -> Result<()> {
+    fn report_progress(&self, station: &mut Station, last: &mut ReportState) -> Result<()> {
         let now = self.phases.load(Ordering::Relaxed);
         let Some(progress) = last.progress.filter(|_| last.phases != Some(now)) else {
             return Ok(());
@@ -147,18 +150,18 @@ impl Reporter<'_> {
         Ok(())
     }
 
-    fn report_statistics(&self, station: &mut Station, last: &mut Reported) -> Result<()> {
+    fn report_statistics(&self, station: &mut Station, last: &mut ReportState) -> Result<()> {
         let Some(slot) = last.slot else {
             return Ok(());
         };
         let mut now = self.sample(last);
-        let Some(counted) = (self.counted)() else {
+        let Some(totals) = (self.totals)() else {
             return Ok(());
         };
-        now.counts = counted.counts;
-        now.lines = counted.lines;
-        now.line_pages = counted.line_pages;
-        now.overheard_pages = counted.overheard_pages;
+        now.counts = totals.counts;
+        now.checkpoints = totals.checkpoints;
+        now.checkpoint_pages = totals.checkpoint_pages;
+        now.snooped_pages = totals.snooped_pages;
         now.incarnation = station.incarnation().0;
         station.transaction(|tx| {
             // Once this station was declared failed, the team's memory may have been freed.
@@ -167,8 +170,8 @@ impl Reporter<'_> {
             }
             tx.set(slot, now)?;
             match last.regions {
-                Some(regions) if regions.len() == counted.regions.len() => {
-                    tx.set_slice(regions, &counted.regions)
+                Some(regions) if regions.len() == totals.regions.len() => {
+                    tx.set_slice(regions, &totals.regions)
                 }
                 _ => Ok(()),
             }
@@ -176,7 +179,7 @@ impl Reporter<'_> {
     }
 
     /// What the workers do; what the protocol does is left out.
-    fn sample(&self, last: &mut Reported) -> Slot {
+    fn sample(&self, last: &mut ReportState) -> Slot {
         let elapsed = self.waits.elapsed();
         let waited: Vec<Duration> = self.waits.at(elapsed).collect();
         let since = last
@@ -190,22 +193,22 @@ impl Reporter<'_> {
         last.busiest += since.max().unwrap_or_default();
         let extreme = |waited: Option<&Duration>| ns(waited.copied().unwrap_or_default());
         let mut slot = Slot::new_zeroed();
-        slot.began = last.began;
+        slot.start_commit = last.start_commit;
         slot.elapsed_ns = ns(elapsed);
         slot.phases = self.phases.load(Ordering::Relaxed);
         slot.first_phase = self.first_phase;
         slot.workers = waited.len() as u64;
         slot.waited_ns = ns(waited.iter().sum());
-        slot.waited_least_ns = extreme(waited.iter().min());
-        slot.waited_most_ns = extreme(waited.iter().max());
+        slot.waited_min_ns = extreme(waited.iter().min());
+        slot.waited_max_ns = extreme(waited.iter().max());
         slot.busiest_ns = ns(last.busiest);
         slot
     }
 }
 
-impl Reported {
+impl ReportState {
     /// Until something is due.
-    fn pause(&self) -> Duration {
+    fn time_until_due(&self) -> Duration {
         let due = match self.progress {
             Some(_) => self.progress_due.min(self.statistics_due),
             None => self.statistics_due,
@@ -215,10 +218,10 @@ impl Reported {
 }
 
 /// Statistics are not worth a team that could go on: without room for them it does.
-fn passed_over<T>(reported: Result<T>) -> Result<Option<T>> {
+fn ignore_unless_fatal<T>(reported: Result<T>) -> Result<Option<T>> {
     match reported {
         Err(error)
-            if is_of_station(error.kind()) && !matches!(error.kind(), ErrorKind::LogFull) =>
+            if is_station_error(error.kind()) && !matches!(error.kind(), ErrorKind::LogFull) =>
         {
             Err(error)
         }

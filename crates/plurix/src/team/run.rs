@@ -6,29 +6,29 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use plurix_memory::{Access, Faults, Mechanism, with_fault_stack};
+use plurix_memory::{Access, FaultHandler, Mechanism, with_fault_stack};
 use plurix_net::Address;
 use plurix_protocol::team::Consistency;
-use plurix_protocol::team::log::Log;
-use plurix_wire::message::peer::TEAM_MAX;
+use plurix_protocol::team::message_log::MessageLog;
+use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use plurix_wire::{PageNumber, Rank, TeamId};
 use tracing::warn;
 
+use super::atomic_section::SectionRunner;
+use super::checkpoint::CheckpointPolicy;
 use super::engine::{Counts, Engine};
 use super::fingerprint::Fingerprint;
 use super::lifecycle;
-use super::logging::Recorder;
-use super::membership::{Membership, is_loss};
-use super::recovery_line::LineOptions;
-use super::reporter::{Counted, Reporter};
-use super::steps::Stepper;
-use super::untyped::{Kept, Typed, Untyped};
-use super::waits::{WaitClock, Waits, ns};
+use super::membership::{Membership, is_recoverable};
+use super::message_logging::Recorder;
+use super::reporter::{Reporter, Totals};
+use super::type_erasure::{ErasedProgram, OutputHandle, TypedProgram};
+use super::wait_time::{WaitClock, WaitTimes, ns};
 use super::watchdog::Warnings;
-use super::worker::{Memory, OnPages};
-use super::workers::{self, Ran};
+use super::worker::{Memory, PageBackend};
+use super::worker_threads::{self, WorkerResult};
 use super::{
-    Program, Setup, TeamError, TeamOptions, Turn, Worker, form, record, statistics, transactional,
+    Phase, Program, Setup, TeamError, TeamOptions, Worker, join, record, statistics, transactional,
 };
 use crate::error::{Error, ErrorKind, OrCorrupt as _, Result};
 use crate::session::Options;
@@ -67,18 +67,18 @@ pub struct Report<T> {
     /// How often the team has formed anew, because a station was lost.
     pub restarts: u32,
     /// Recovery lines that were taken since then.
-    pub lines: u64,
+    pub checkpoints: u64,
     /// Pages of this station in them,
-    pub line_pages: u64,
+    pub checkpoint_pages: u64,
     /// and those of these that the page server had heard pass between stations, so that they were not sent to it.
-    pub overheard_pages: u64,
-    /// Phases of its workers that were over when another station was lost, and did not run again; see [`TeamOptions::logging`].
-    pub kept_phases: u64,
+    pub snooped_pages: u64,
+    /// Phases of its workers that were over when another station was lost, and did not run again; see [`TeamOptions::message_logging`].
+    pub preserved_phases: u64,
 }
 
 impl<T> Report<T> {
     /// The same with other outputs.
-    pub(super) fn with<U>(&self, outputs: Vec<U>) -> Report<U> {
+    pub(super) fn with_outputs<U>(&self, outputs: Vec<U>) -> Report<U> {
         Report {
             outputs,
             rank: self.rank,
@@ -89,16 +89,17 @@ impl<T> Report<T> {
             counts: self.counts,
             mechanism: self.mechanism,
             restarts: self.restarts,
-            lines: self.lines,
-            line_pages: self.line_pages,
-            overheard_pages: self.overheard_pages,
-            kept_phases: self.kept_phases,
+            checkpoints: self.checkpoints,
+            checkpoint_pages: self.checkpoint_pages,
+            snooped_pages: self.snooped_pages,
+            preserved_phases: self.preserved_phases,
         }
     }
 }
 
 /// What writes a team's results into the heap, with the end of the team.
-pub(super) type Finish<'f> = dyn FnMut(&mut Transaction<'_>, &Report<Kept>) -> Result<()> + 'f;
+pub(super) type Finish<'f> =
+    dyn FnMut(&mut Transaction<'_>, &Report<OutputHandle>) -> Result<()> + 'f;
 
 /// Joins the cluster at `address` and runs the program as one station of a team, until all are done.
 pub fn run<P: Program>(
@@ -113,11 +114,11 @@ pub fn run<P: Program>(
 impl Station {
     /// Runs the program as one station of a team, until all are done. If another station of the team is
     /// lost, all go back to the newest recovery line, or begin again if there is none, as soon as another
-    /// one has taken its place; at once, if they are to [spread](TeamOptions::spread).
+    /// one has taken its place; at once, if they are to [spread](TeamOptions::shrink_on_failure).
     ///
     /// If the heap holds an unfinished run of the team with the same
     /// [fingerprint](TeamOptions::fingerprint), the station resumes it and prints a notice. If all
-    /// ranks are taken, it waits for up to [`TeamOptions::patience`] for one to become free.
+    /// ranks are taken, it waits for up to [`TeamOptions::join_timeout`] for one to become free.
     ///
     /// # Errors
     /// [`ErrorKind::Team`] if the team cannot begin or go on; the first error that a worker of this
@@ -127,65 +128,65 @@ impl Station {
         team: &TeamOptions,
         program: &P,
     ) -> Result<Report<P::Output>> {
-        self.run_team_to(team, program, |_, _| Ok(()))
+        self.run_team_and_finish(team, program, |_, _| Ok(()))
     }
 
     /// As [`run_team`](Self::run_team), and leaves in the heap what `finish` writes there: in one
     /// transaction with the end of the team, before any station goes away. So whoever takes the place
-    /// of a station that died behind the last barrier, and is told [`TeamError::Over`], knows that
+    /// of a station that died behind the last barrier, and is told [`TeamError::Finished`], knows that
     /// some station has left its results; and if none has, all run the program again. That needs
     /// [`TeamOptions::retain`]: otherwise a station that arrives after the end starts a new run.
-    pub fn run_team_to<P: Program>(
+    pub fn run_team_and_finish<P: Program>(
         &mut self,
         team: &TeamOptions,
         program: &P,
         mut finish: impl FnMut(&mut Transaction<'_>, &Report<P::Output>) -> Result<()>,
     ) -> Result<Report<P::Output>> {
-        if team.stations == 0 || team.stations > TEAM_MAX || team.workers == 0 {
-            return Err(TeamError::Size.into());
+        if team.stations == 0 || team.stations > TEAM_SIZE_MAX || team.workers == 0 {
+            return Err(TeamError::InvalidSize.into());
         }
         let fingerprint = Fingerprint::of::<P>(self, team)?;
         let run = lifecycle::enter(self, team, fingerprint)?;
-        let program = Typed::new(program);
-        let mut finish = |tx: &mut Transaction<'_>, report: &Report<Kept>| {
-            program.show(report, |report| finish(tx, report))
+        let program = TypedProgram::new(program);
+        let mut finish = |tx: &mut Transaction<'_>, report: &Report<OutputHandle>| {
+            program.with_typed_report(report, |report| finish(tx, report))
         };
-        let outcome = self.run_untyped(team, run, &program, &mut finish);
+        let outcome = self.run_erased(team, run, &program, &mut finish);
         lifecycle::leave(self, team, &outcome);
         let report = outcome?;
-        Ok(report.with(program.take(&report.outputs)))
+        Ok(report.with_outputs(program.take(&report.outputs)))
     }
 
-    fn run_untyped(
+    fn run_erased(
         &mut self,
         team: &TeamOptions,
         run: TeamId,
-        program: &dyn Untyped,
+        program: &dyn ErasedProgram,
         finish: &mut Finish<'_>,
-    ) -> Result<Report<Kept>> {
+    ) -> Result<Report<OutputHandle>> {
         if team.consistency == Some(Consistency::Transactional) {
             return transactional::run(self, team, program, finish);
         }
         loop {
-            let answer = self.run_incarnation(team, program, finish);
-            match answer.as_ref().map_err(Error::kind) {
+            let result = self.run_incarnation(team, program, finish);
+            match result.as_ref().map_err(Error::kind) {
                 // A task's claim ended with the incarnation. Otherwise the new one may take a free rank.
-                Err(ErrorKind::Team(why))
-                    if matches!(**why, TeamError::Fenced) && self.activities.claim.is_none() =>
+                Err(ErrorKind::Team(reason))
+                    if matches!(**reason, TeamError::Fenced) && self.tasks.claim.is_none() =>
                 {
-                    warn!(target: "plurix::team", team = team.name, "{why}");
+                    warn!(target: "plurix::team", team = team.name, "{reason}");
                     self.latest()?;
                     // The run may have finished meanwhile, and another one may have its name.
                     if self.transaction(|tx| lifecycle::id(tx, &team.name))? != Some(run) {
-                        return Err(TeamError::Over.into());
+                        return Err(TeamError::Finished.into());
                     }
                 }
                 // The end of the membership is what tells the other stations to continue.
-                Err(ErrorKind::Team(why)) if matches!(**why, TeamError::Excluded { .. }) => {
-                    self.departure().leave();
-                    return answer;
+                Err(ErrorKind::Team(reason)) if matches!(**reason, TeamError::Excluded { .. }) => {
+                    self.leave_handle().leave();
+                    return result;
                 }
-                _ => return answer,
+                _ => return result,
             }
         }
     }
@@ -194,42 +195,43 @@ impl Station {
     fn run_incarnation(
         &mut self,
         team: &TeamOptions,
-        program: &dyn Untyped,
+        program: &dyn ErasedProgram,
         finish: &mut Finish<'_>,
-    ) -> Result<Report<Kept>> {
-        let mut door = form::Door::open(self, team)?;
-        let (mut restarts, mut quick_restarts, mut giving_back) = (0, 0, None);
-        let mut log = team.logging.map(Log::new);
+    ) -> Result<Report<OutputHandle>> {
+        let mut endpoint = join::Endpoint::open(self, team)?;
+        let (mut restarts, mut quick_restarts, mut unmap_thread) = (0, 0, None);
+        let mut log = team.message_logging.map(MessageLog::new);
         loop {
-            let (engine, formation) = form::gather(self, team, &mut door, giving_back.take())?;
+            let (engine, epoch) =
+                join::create_engine(self, team, &mut endpoint, unmap_thread.take())?;
             let (engine, formed) = (Arc::new(engine), Instant::now());
             if let Some(log) = log.take() {
-                engine.with(|core| core.peer.keep_log(log));
+                engine.with(|core| core.peer.enable_message_log(log));
             }
             let mut member = Membership::new(
                 (team, program),
-                &mut door,
+                &mut endpoint,
                 &engine,
-                formation,
+                epoch,
                 &mut restarts,
             );
-            let answer = live(self, &mut member, finish);
-            member.end(answer.as_ref().err());
-            let error = match answer {
-                Err(error) if is_loss(&error) => error,
-                answer => return answer,
+            let result = run_member(self, &mut member, finish);
+            member.finish(result.as_ref().err());
+            let error = match result {
+                Err(error) if is_recoverable(&error) => error,
+                result => return result,
             };
             warn!(target: "plurix::team", team = team.name, %error, "the team forms anew");
             restarts += 1;
-            let has_checkpoint = engine.with(|core| core.lines.taken > 0);
+            let has_checkpoint = engine.with(|core| core.checkpoints.taken > 0);
             let has_progressed = has_checkpoint || formed.elapsed() > QUICK_RESTART;
             quick_restarts = if has_progressed {
                 0
             } else {
                 quick_restarts + 1
             };
-            log = engine.with(|core| core.peer.take_log());
-            giving_back = Some(give_back(engine)?);
+            log = engine.with(|core| core.peer.take_message_log());
+            unmap_thread = Some(unmap_in_background(engine)?);
             self.back_off(team, quick_restarts, &error)?;
         }
     }
@@ -251,59 +253,62 @@ impl Station {
 
 /// Has a thread give the memory of a formation back, for which the kernel takes as long as for hundreds of
 /// messages: meanwhile the next one is formed.
-fn give_back(engine: Arc<Engine>) -> Result<JoinHandle<()>> {
+fn unmap_in_background(engine: Arc<Engine>) -> Result<JoinHandle<()>> {
     let thread = std::thread::Builder::new().name("plurix-memory".to_owned());
     let spawned = thread.spawn(move || drop(engine));
     spawned.map_err(|error| ErrorKind::system(error).into())
 }
 
 /// Sets the team up, if nobody has, runs the workers of this station, and leaves their results.
-fn live(
+fn run_member(
     station: &mut Station,
     member: &mut Membership<'_>,
     finish: &mut Finish<'_>,
-) -> Result<Report<Kept>> {
+) -> Result<Report<OutputHandle>> {
     let (team, engine) = (member.team, member.engine);
-    let handler = Arc::new(Handler(Arc::downgrade(engine)));
-    let noticed = engine.with(|core| core.peer.view_mut().on_fault(handler));
-    noticed.map_err(ErrorKind::system)?;
-    let first = member.begin(station)?;
-    let begin = Instant::now();
+    let handler = Arc::new(EngineFaultHandler(Arc::downgrade(engine)));
+    let installed = engine.with(|core| core.peer.view_mut().set_fault_handler(handler));
+    installed.map_err(ErrorKind::system)?;
+    let first = member.start(station)?;
+    let start = Instant::now();
     let phases = AtomicU64::new(first);
-    let ran = run_workers(station, member, (first, &phases))?;
-    let elapsed = begin.elapsed();
-    let (fine, failed): (Vec<_>, Vec<_>) = ran.into_iter().partition(Result::is_ok);
-    if let Some(error) = cause(failed, engine) {
+    let results = run_workers(station, member, (first, &phases))?;
+    let elapsed = start.elapsed();
+    let (succeeded, failed): (Vec<_>, Vec<_>) = results.into_iter().partition(Result::is_ok);
+    if let Some(error) = root_cause(failed, engine) {
         return Err(error);
     }
-    let fine = fine.into_iter().flatten();
-    let (outputs, waited): (Vec<_>, Vec<_>) = fine.unzip();
-    let stepped = member
-        .steps
+    let succeeded = succeeded.into_iter().flatten();
+    let (outputs, waited): (Vec<_>, Vec<_>) = succeeded.unzip();
+    let session_counts = member
+        .tx_regions
         .as_ref()
-        .map(|steps| steps.stations.tally.counts());
+        .map(|tx_regions| tx_regions.sessions.counters.counts());
     let report = engine.with(|core| Report {
         outputs,
-        rank: member.formation.rank,
+        rank: member.epoch.rank,
         phases: phases.into_inner(),
         first_phase: first,
         elapsed,
         waited,
-        counts: core.counts().and(&stepped.unwrap_or_default()),
+        counts: core.counts().merge(&session_counts.unwrap_or_default()),
         mechanism: Some(core.peer.view().mechanism()),
         restarts: *member.restarts,
-        lines: core.lines.taken,
-        line_pages: core.lines.pages,
-        overheard_pages: core.lines.overheard,
-        kept_phases: core.peer.log().map_or(0, Log::kept),
+        checkpoints: core.checkpoints.taken,
+        checkpoint_pages: core.checkpoints.pages,
+        snooped_pages: core.checkpoints.snooped,
+        preserved_phases: core
+            .peer
+            .message_log()
+            .map_or(0, MessageLog::phases_preserved),
     });
     station.transaction(|tx| {
         record::fence(tx, member.incarnation())?;
         finish(tx, &report)?;
-        record::end(tx, &team.name)
+        record::mark_finished(tx, &team.name)
     })?;
     // Nothing of this station's is missing if others are lost now.
-    let _ = leave(engine, member.formation.size());
+    let _ = leave(engine, member.epoch.size());
     Ok(report)
 }
 
@@ -312,47 +317,47 @@ fn run_workers(
     station: &mut Station,
     member: &mut Membership<'_>,
     (first_phase, phases): (u64, &AtomicU64),
-) -> Result<Vec<Result<Ran>>> {
+) -> Result<Vec<Result<WorkerResult>>> {
     let (team, program, engine) = (member.team, member.program, &**member.engine);
-    let (count, crew) = (team.workers_in_all(), member.crew());
-    let (steps, bench) = (member.steps.clone(), member.bench.clone());
-    let steps = steps.as_deref();
+    let (count, local_workers) = (team.total_workers(), member.local_workers());
+    let (tx_regions, parked) = (member.tx_regions.clone(), member.parked.clone());
+    let tx_regions = tx_regions.as_deref();
     let handle = engine.with(|core| core.peer.view().handle());
-    let waits = Waits::new(crew.len());
-    let counted = || {
-        let counted = engine.with(|core| {
-            core.failure().is_none().then(|| Counted {
+    let waits = WaitTimes::new(local_workers.len());
+    let totals = || {
+        let totals = engine.with(|core| {
+            core.failure().is_none().then(|| Totals {
                 counts: core.counts(),
-                lines: core.lines.taken,
-                line_pages: core.lines.pages,
-                overheard_pages: core.lines.overheard,
+                checkpoints: core.checkpoints.taken,
+                checkpoint_pages: core.checkpoints.pages,
+                snooped_pages: core.checkpoints.snooped,
                 regions: core.region_counts(),
             })
         });
-        counted.map(|counted| match steps {
-            Some(steps) => counted.and(&steps.stations.tally),
-            None => counted,
+        totals.map(|totals| match tx_regions {
+            Some(tx_regions) => totals.merge(&tx_regions.sessions.counters),
+            None => totals,
         })
     };
     let reporter = Reporter {
-        counted: &counted,
+        totals: &totals,
         waits: &waits,
         phases,
         first_phase,
     };
     let work = |index, waits: WaitClock<'_>| {
-        let pages = OnPages {
+        let pages = PageBackend {
             engine,
             view: handle.clone(),
-            place: index - crew.start,
-            crew: crew.len(),
+            local_index: index - local_workers.start,
+            local_count: local_workers.len(),
             waits,
-            holds_up: team.lines.is_some_and(LineOptions::is_blocking),
-            stepper: steps.map(Stepper::new),
-            within: None,
-            recorder: bench
+            waits_for_checkpoints: team.checkpoints.is_some_and(CheckpointPolicy::is_blocking),
+            section_runner: tx_regions.map(SectionRunner::new),
+            current_section: None,
+            recorder: parked
                 .as_deref()
-                .map(|bench| Recorder::new(engine, bench, index)),
+                .map(|parked| Recorder::new(engine, parked, index)),
         };
         let worker = Worker {
             index,
@@ -362,16 +367,23 @@ fn run_workers(
         };
         run_phases(program, worker, engine, (first_phase, phases))
     };
-    let place = (station, member.formation.rank);
-    workers::run(place, team, crew.clone(), &reporter, member, &work)
+    let member_rank = (station, member.epoch.rank);
+    worker_threads::run(
+        member_rank,
+        team,
+        local_workers.clone(),
+        &reporter,
+        member,
+        &work,
+    )
 }
 
 /// Why workers failed, if some did: all that follows from the end of the team has that for its cause.
-fn cause<T>(failed: Vec<Result<T>>, engine: &Engine) -> Option<Error> {
-    let is_consequence = |error: &Error| matches!(error.kind(), ErrorKind::Team(why) if matches!(**why, TeamError::WorkerFailed));
+fn root_cause<T>(failed: Vec<Result<T>>, engine: &Engine) -> Option<Error> {
+    let is_consequence = |error: &Error| matches!(error.kind(), ErrorKind::Team(reason) if matches!(**reason, TeamError::WorkerFailed));
     let mut errors: Vec<_> = failed.into_iter().filter_map(Result::err).collect();
     match engine.with(|core| core.failure().cloned()) {
-        Some(why) if !matches!(why, TeamError::WorkerFailed) => Some(why.into()),
+        Some(reason) if !matches!(reason, TeamError::WorkerFailed) => Some(reason.into()),
         _ => {
             errors.sort_by_key(is_consequence);
             errors.into_iter().next()
@@ -395,53 +407,53 @@ fn leave(engine: &Engine, size: u16) -> Result<()> {
 
 /// One worker's life.
 fn run_phases(
-    program: &dyn Untyped,
+    program: &dyn ErasedProgram,
     mut worker: Worker<'_>,
     engine: &Engine,
     (first, phases): (u64, &AtomicU64),
-) -> Result<Ran> {
-    let lives = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+) -> Result<WorkerResult> {
+    let caught = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         with_fault_stack(|| {
             for phase in worker.first_phase(first)?.. {
-                let turn = program.phase(&mut worker, phase)?;
-                let is_done = matches!(turn, Turn::Done(_));
+                let outcome = program.phase(&mut worker, phase)?;
+                let is_done = matches!(outcome, Phase::Done(_));
                 if !worker.end_phase(phase, is_done)? {
-                    return Err(TeamError::Disagreement.into());
+                    return Err(TeamError::CollectiveMismatch.into());
                 }
                 // All workers have run as many.
                 phases.store(phase + 1, Ordering::Relaxed);
-                if let Turn::Done(output) = turn {
+                if let Phase::Done(output) = outcome {
                     return Ok((output, worker.waited()));
                 }
             }
             unreachable!("there is always a next phase")
         })
     }));
-    let answer = match lives {
-        Ok(Ok(answer)) => answer,
+    let result = match caught {
+        Ok(Ok(result)) => result,
         Ok(Err(error)) => Err(ErrorKind::system(error).into()),
         // Who runs on with rubbish after a station was lost may come to anything.
         Err(_) if engine.with(|core| core.failure().is_some()) => {
             Err(TeamError::WorkerFailed.into())
         }
         Err(panic) => {
-            engine.give_up(TeamError::WorkerFailed);
+            engine.abort(TeamError::WorkerFailed);
             std::panic::resume_unwind(panic);
         }
     };
-    if answer.is_err() {
+    if result.is_err() {
         // The others wait for this worker.
-        engine.give_up(TeamError::WorkerFailed);
+        engine.abort(TeamError::WorkerFailed);
     }
-    answer
+    result
 }
 
-/// Lays the program's data out, and `more`, unless somebody has.
+/// Lays the program's data out, and `extra_setup`, unless somebody has.
 pub(super) fn set_up(
     station: &mut Station,
     team: &TeamOptions,
-    program: &dyn Untyped,
-    more: &dyn Fn(&mut Transaction<'_>) -> Result<()>,
+    program: &dyn ErasedProgram,
+    extra_setup: &dyn Fn(&mut Transaction<'_>) -> Result<()>,
 ) -> Result<()> {
     let name = &team.name;
     station.transaction(|tx| {
@@ -452,7 +464,7 @@ pub(super) fn set_up(
         program.set_up(&mut setup, &data_name(name))?;
         let (regions, data, adopted) = (setup.regions, setup.data, setup.adopted);
         lifecycle::set_up(tx, name, data.or_corrupt("team")?, adopted)?;
-        more(tx)?;
+        extra_setup(tx)?;
         statistics::set_up(tx, name, team.stations, regions.len())?;
         record::set_up(tx, name, &regions)
     })
@@ -464,24 +476,24 @@ pub(super) fn data_name(name: &str) -> String {
 }
 
 /// Brings page faults of workers to the engine.
-struct Handler(Weak<Engine>);
+struct EngineFaultHandler(Weak<Engine>);
 
-impl Faults for Handler {
-    fn fault(&self, page: PageNumber, wants: Access) {
+impl FaultHandler for EngineFaultHandler {
+    fn fault(&self, page: PageNumber, access: Access) {
         if let Some(engine) = self.0.upgrade() {
-            let (begin, mut is_new) = (Instant::now(), true);
+            let (start, mut is_new) = (Instant::now(), true);
             // If the team cannot go on, the memory is open, and the worker finds out later.
             let _ = engine.wait_for_worker(|core| {
                 let is_first = std::mem::take(&mut is_new);
                 if is_first {
                     core.counts.faults += 1;
-                    core.regions.miss(page, wants);
+                    core.regions.record_fault(page, access);
                 }
-                let ready = core.peer.access(page, wants)?;
+                let ready = core.peer.access(page, access)?;
                 if ready {
-                    core.regions.wait(page, ns(begin.elapsed()));
+                    core.regions.record_wait(page, ns(start.elapsed()));
                 } else if is_first {
-                    core.expected = Some(page);
+                    core.pending_fault = Some(page);
                 }
                 Ok(ready.then_some(()))
             });

@@ -20,20 +20,20 @@ pub(super) struct Slot {
     /// Whose it is; zero if nothing was told.
     pub(super) incarnation: u64,
     /// The newest commit that the station knew of when its workers began.
-    pub(super) began: u64,
+    pub(super) start_commit: u64,
     pub(super) elapsed_ns: u64,
     pub(super) phases: u64,
     pub(super) workers: u64,
     pub(super) counts: Counts,
     pub(super) waited_ns: u64,
-    pub(super) waited_least_ns: u64,
-    pub(super) waited_most_ns: u64,
+    pub(super) waited_min_ns: u64,
+    pub(super) waited_max_ns: u64,
     pub(super) busiest_ns: u64,
     /// The one that its workers began with.
     pub(super) first_phase: u64,
-    pub(super) lines: u64,
-    pub(super) line_pages: u64,
-    pub(super) overheard_pages: u64,
+    pub(super) checkpoints: u64,
+    pub(super) checkpoint_pages: u64,
+    pub(super) snooped_pages: u64,
     /// The size is a multiple of a line.
     pub(super) reserved: [u64; 3],
 }
@@ -63,7 +63,7 @@ pub struct StationStatistics {
     /// Whether that one lives.
     pub is_alive: bool,
     /// What it has told, if it has told anything yet.
-    pub told: Option<Told>,
+    pub sample: Option<StationSample>,
 }
 
 /// A region of a team, and what its stations have done for it, all together.
@@ -82,9 +82,9 @@ pub struct RegionStatistics {
 /// for the phases, counts from when they began, and they begin again when a station of the team was lost.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Told {
+pub struct StationSample {
     /// A number that is another one when the team has begun again.
-    pub began: u64,
+    pub start_commit: u64,
     /// Since its workers began.
     pub elapsed: Duration,
     /// Phases run, those before the recovery line that it went on from among them.
@@ -98,18 +98,18 @@ pub struct Told {
     /// What its workers waited at barriers, for locks and for flags, all together,
     pub waited: Duration,
     /// the one that waited least,
-    pub waited_least: Duration,
+    pub waited_min: Duration,
     /// and the one that waited most.
-    pub waited_most: Duration,
+    pub waited_max: Duration,
     /// How long the worker has computed that has computed most in each quarter of a second: the same
     /// one or now this, now that.
     pub busiest: Duration,
     /// Recovery lines that were taken.
-    pub lines: u64,
+    pub checkpoints: u64,
     /// Pages of this station in them,
-    pub line_pages: u64,
+    pub checkpoint_pages: u64,
     /// and those of these that the page server had heard pass between stations, so that they were not sent to it.
-    pub overheard_pages: u64,
+    pub snooped_pages: u64,
 }
 
 /// What the stations of the team `name` have told, if there is such a team.
@@ -121,32 +121,34 @@ pub fn statistics(tx: &Transaction<'_>, name: &str) -> Result<Option<TeamStatist
         Some(slots) => tx.get(slots)?,
         None => &[],
     };
-    let station = |(at, life): (usize, &Option<plurix_wire::Incarnation>)| {
-        let slot = slots.get(at);
-        let slot = slot.filter(|slot| life.is_some_and(|life| life.0 == slot.incarnation));
+    let station = |(index, incarnation): (usize, &Option<plurix_wire::Incarnation>)| {
+        let slot = slots.get(index);
+        let slot = slot.filter(|slot| {
+            incarnation.is_some_and(|incarnation| incarnation.0 == slot.incarnation)
+        });
         StationStatistics {
-            rank: at as u16,
-            incarnation: life.map(|life| life.0),
-            is_alive: life.is_some_and(|life| tx.is_alive(life)),
-            told: slot.map(Told::from),
+            rank: index as u16,
+            incarnation: incarnation.map(|incarnation| incarnation.0),
+            is_alive: incarnation.is_some_and(|incarnation| tx.is_alive(incarnation)),
+            sample: slot.map(StationSample::from),
         }
     };
-    let lives = stations.lives.iter().enumerate();
-    let told: Vec<StationStatistics> = lives.map(station).collect();
+    let incarnations = stations.incarnations.iter().enumerate();
+    let entries: Vec<StationStatistics> = incarnations.map(station).collect();
     let regions = match record::regions(tx, name)? {
-        Some(regions) => add_up(tx, name, &regions, &told)?,
+        Some(regions) => sum_regions(tx, name, &regions, &entries)?,
         None => Vec::new(),
     };
     Ok(Some(TeamStatistics {
         name: name.to_owned(),
         is_over: stations.is_over,
-        stations: told,
+        stations: entries,
         regions,
     }))
 }
 
 /// What all stations that have told something have done for each region.
-fn add_up(
+fn sum_regions(
     tx: &Transaction<'_>,
     name: &str,
     regions: &[RegionRecord],
@@ -156,15 +158,15 @@ fn add_up(
         Some(slots) => tx.get(slots)?,
         None => &[],
     };
-    let told = stations.iter().filter(|station| station.told.is_some());
-    let told: Vec<usize> = told.map(|station| station.rank.into()).collect();
-    let sum = |(at, region): (usize, &RegionRecord)| {
-        let of = |rank: &usize| slots.get(rank * regions.len() + at);
-        let counts = told.iter().filter_map(of);
+    let ranks = stations.iter().filter(|station| station.sample.is_some());
+    let ranks: Vec<usize> = ranks.map(|station| station.rank.into()).collect();
+    let sum = |(index, region): (usize, &RegionRecord)| {
+        let of = |rank: &usize| slots.get(rank * regions.len() + index);
+        let counts = ranks.iter().filter_map(of);
         RegionStatistics {
             consistency: region.consistency(),
             bytes: region.bytes(),
-            counts: counts.fold(RegionCounts::default(), RegionCounts::and),
+            counts: counts.fold(RegionCounts::default(), RegionCounts::merge),
         }
     };
     Ok(regions.iter().enumerate().map(sum).collect())
@@ -232,22 +234,22 @@ fn regions_root(name: &str) -> String {
     format!("regs/{name}")
 }
 
-impl From<&Slot> for Told {
+impl From<&Slot> for StationSample {
     fn from(slot: &Slot) -> Self {
         Self {
-            began: slot.began,
+            start_commit: slot.start_commit,
             elapsed: Duration::from_nanos(slot.elapsed_ns),
             phases: slot.phases,
             first_phase: slot.first_phase,
             workers: u16::try_from(slot.workers).unwrap_or(u16::MAX),
             counts: slot.counts,
             waited: Duration::from_nanos(slot.waited_ns),
-            waited_least: Duration::from_nanos(slot.waited_least_ns),
-            waited_most: Duration::from_nanos(slot.waited_most_ns),
+            waited_min: Duration::from_nanos(slot.waited_min_ns),
+            waited_max: Duration::from_nanos(slot.waited_max_ns),
             busiest: Duration::from_nanos(slot.busiest_ns),
-            lines: slot.lines,
-            line_pages: slot.line_pages,
-            overheard_pages: slot.overheard_pages,
+            checkpoints: slot.checkpoints,
+            checkpoint_pages: slot.checkpoint_pages,
+            snooped_pages: slot.snooped_pages,
         }
     }
 }

@@ -6,18 +6,18 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use plurix_memory::{Mechanism, View};
 
 use super::region::RegionRecord;
-use super::trace::Teller;
-use super::untyped::{Kept, Typed, Untyped};
-use super::waits::{WaitClock, Waits};
-use super::worker::{Memory, OnThreads, Room};
-use super::{Consistency, Program, Setup, TeamError, Turn, Worker};
+use super::trace::TraceSink;
+use super::type_erasure::{ErasedProgram, OutputHandle, TypedProgram};
+use super::wait_time::{WaitClock, WaitTimes};
+use super::worker::{Memory, ThreadBackend, ThreadSync};
+use super::{Consistency, Phase, Program, Setup, TeamError, Worker};
 use crate::error::{ErrorKind, Result};
 
 /// Runs the program by so many threads of this process, with no cluster; returns what each worker returns.
 ///
 /// ```
 /// use plurix::Result;
-/// use plurix::team::{Program, Region, Setup, Turn, Worker};
+/// use plurix::team::{Program, Region, Setup, Phase, Worker};
 ///
 /// /// Counts its workers.
 /// struct Count;
@@ -30,62 +30,62 @@ use crate::error::{ErrorKind, Result};
 ///         setup.region(1)
 ///     }
 ///
-///     fn phase(&self, worker: &mut Worker<'_>, count: &Region<u64>, phase: u64) -> Result<Turn<u64>> {
+///     fn phase(&self, worker: &mut Worker<'_>, count: &Region<u64>, phase: u64) -> Result<Phase<u64>> {
 ///         if phase == 0 {
 ///             worker.atomically(0, |worker| Ok(worker.write(*count, 0..1)?[0] += 1))?;
-///             return Ok(Turn::Next);
+///             return Ok(Phase::Continue);
 ///         }
-///         Ok(Turn::Done(worker.read(*count, 0..1)?[0]))
+///         Ok(Phase::Done(worker.read(*count, 0..1)?[0]))
 ///     }
 /// }
 ///
-/// assert_eq!(plurix::team::run_by_threads(3, &Count)?, [3, 3, 3]);
+/// assert_eq!(plurix::team::run_on_threads(3, &Count)?, [3, 3, 3]);
 /// # Ok::<_, plurix::Error>(())
 /// ```
 ///
 /// # Errors
 /// The first error that a worker returns; [`TeamError::NoHeap`] if the program's setup asks for the heap.
-pub fn run_by_threads<P: Program>(workers: u16, program: &P) -> Result<Vec<P::Output>> {
+pub fn run_on_threads<P: Program>(workers: u16, program: &P) -> Result<Vec<P::Output>> {
     if workers == 0 {
-        return Err(TeamError::Size.into());
+        return Err(TeamError::InvalidSize.into());
     }
-    run_told(workers, program, None).map(|(_, found)| found)
+    run_with_sink(workers, program, None).map(|(_, outputs)| outputs)
 }
 
 /// Runs the program, and tells what each worker does, if anybody wants to hear it; returns how long its memory is, too.
-pub(super) fn run_told<P: Program>(
+pub(super) fn run_with_sink<P: Program>(
     workers: u16,
     program: &P,
-    tell: Option<Teller<'_>>,
+    sink: Option<TraceSink<'_>>,
 ) -> Result<(u64, Vec<P::Output>)> {
     let workers = usize::from(workers);
-    let mut setup = Setup::alone(workers);
-    let typed = Typed::new(program);
+    let mut setup = Setup::without_heap(workers);
+    let typed = TypedProgram::new(program);
     typed.set_up(&mut setup, "")?;
-    let ran = run_untyped(&setup, &typed, tell)?;
-    Ok((setup.bytes(), typed.take(&ran)))
+    let results = run_erased(&setup, &typed, sink)?;
+    Ok((setup.bytes(), typed.take(&results)))
 }
 
-fn run_untyped(
+fn run_erased(
     setup: &Setup<'_, '_>,
-    program: &dyn Untyped,
-    tell: Option<Teller<'_>>,
-) -> Result<Vec<Kept>> {
+    program: &dyn ErasedProgram,
+    sink: Option<TraceSink<'_>>,
+) -> Result<Vec<OutputHandle>> {
     let workers = setup.workers;
     let view = View::reserve(setup.bytes(), Some(Mechanism::Emulated));
     // All of it is open without its protocol.
     let handle = view.map_err(ErrorKind::system)?.handle();
-    let (room, waits) = (Room::new(workers), Waits::new(workers));
+    let (sync, waits) = (ThreadSync::new(workers), WaitTimes::new(workers));
     let mut models = setup.regions.iter().map(RegionRecord::consistency);
-    let steps_alone = models.any(|model| model == Consistency::Transactional);
-    let live = |worker, waits: WaitClock<'_>| {
-        let memory = OnThreads {
+    let serialize_sections = models.any(|model| model == Consistency::Transactional);
+    let run_worker = |worker, waits: WaitClock<'_>| {
+        let memory = ThreadBackend {
             view: handle.clone(),
-            room: &room,
+            sync: &sync,
             worker,
             waits,
-            steps_alone,
-            tell,
+            serialize_sections,
+            sink,
         };
         let mut worker = Worker {
             index: worker,
@@ -93,40 +93,40 @@ fn run_untyped(
             waits,
             memory: Memory::Threads(memory),
         };
-        let lived = catch_unwind(AssertUnwindSafe(|| run_phases(program, &mut worker)));
-        if !matches!(lived, Ok(Ok(_))) {
-            room.fail();
+        let result = catch_unwind(AssertUnwindSafe(|| run_phases(program, &mut worker)));
+        if !matches!(result, Ok(Ok(_))) {
+            sync.fail();
         }
-        lived.unwrap_or_else(|panic| resume_unwind(panic))
+        result.unwrap_or_else(|panic| resume_unwind(panic))
     };
-    let live = &live;
-    let ran: Vec<Result<Kept>> = std::thread::scope(|scope| {
+    let run_worker = &run_worker;
+    let results: Vec<Result<OutputHandle>> = std::thread::scope(|scope| {
         let clocks = (0..workers).zip(waits.clocks());
         let threads: Vec<_> = clocks
-            .map(|(worker, waits)| scope.spawn(move || live(worker, waits)))
+            .map(|(worker, waits)| scope.spawn(move || run_worker(worker, waits)))
             .collect();
         let joined = threads.into_iter().map(|thread| thread.join());
         joined
-            .map(|lived| lived.unwrap_or_else(|panic| resume_unwind(panic)))
+            .map(|result| result.unwrap_or_else(|panic| resume_unwind(panic)))
             .collect()
     });
     let is_consequence = |error: &crate::Error| matches!(error.kind(), ErrorKind::Team(why) if matches!(**why, TeamError::WorkerFailed));
-    let (fine, failed): (Vec<_>, Vec<_>) = ran.into_iter().partition(Result::is_ok);
+    let (succeeded, failed): (Vec<_>, Vec<_>) = results.into_iter().partition(Result::is_ok);
     let mut errors: Vec<_> = failed.into_iter().filter_map(Result::err).collect();
     errors.sort_by_key(is_consequence);
     match errors.into_iter().next() {
         Some(error) => Err(error),
-        None => Ok(fine.into_iter().flatten().collect()),
+        None => Ok(succeeded.into_iter().flatten().collect()),
     }
 }
 
-fn run_phases(program: &dyn Untyped, worker: &mut Worker<'_>) -> Result<Kept> {
+fn run_phases(program: &dyn ErasedProgram, worker: &mut Worker<'_>) -> Result<OutputHandle> {
     for phase in 0.. {
-        let turn = program.phase(worker, phase)?;
-        if !worker.end_phase(phase, matches!(turn, Turn::Done(_)))? {
-            return Err(TeamError::Disagreement.into());
+        let outcome = program.phase(worker, phase)?;
+        if !worker.end_phase(phase, matches!(outcome, Phase::Done(_)))? {
+            return Err(TeamError::CollectiveMismatch.into());
         }
-        if let Turn::Done(output) = turn {
+        if let Phase::Done(output) = outcome {
             return Ok(output);
         }
     }

@@ -5,7 +5,7 @@ use std::cell::Cell;
 
 use rustix::time::{ClockId, clock_gettime};
 
-use super::threads::run_told;
+use super::threads::run_with_sink;
 use super::{Program, TeamError};
 use crate::error::Result;
 
@@ -17,9 +17,9 @@ pub enum Event {
     /// It is lent memory to be changed.
     Write(u64, u64),
     /// It loads or stores a word in which workers may race.
-    Race(u64),
+    RacyAccess(u64),
     /// It meets all others at a barrier within a phase.
-    Meet,
+    Barrier,
     /// It meets them behind a phase.
     EndPhase,
     /// It takes a lock,
@@ -27,57 +27,60 @@ pub enum Event {
     /// and gives it back.
     Unlock(u32),
     /// It raises a flag to a value,
-    Raise(u32, u64),
+    SetFlag(u32, u64),
     /// or waits until one is as high.
-    Await(u32, u64),
+    WaitFlag(u32, u64),
     /// It adds to a counter.
-    Count(u32, u64),
+    FetchAdd(u32, u64),
     /// It has had a processor for so many microseconds since it last met others, had to do with a lock or a flag, or began.
-    Work(u64),
+    Compute(u64),
 }
 
 /// Who is told what each worker does.
-pub type Teller<'t> = &'t (dyn Fn(usize, Event) + Sync);
+pub type TraceSink<'t> = &'t (dyn Fn(usize, Event) + Sync);
 
-/// Runs the program by so many threads of this process, as [`run_by_threads`](super::run_by_threads), and tells what each of
+/// Runs the program by so many threads of this process, as [`run_on_threads`](super::run_on_threads), and tells what each of
 /// them does. All regions lie in one piece of memory, of which the length in bytes is returned, with what each worker
 /// returns.
 ///
 /// # Errors
-/// As [`run_by_threads`](super::run_by_threads).
+/// As [`run_on_threads`](super::run_on_threads).
 pub fn run_traced<P: Program>(
     workers: u16,
     program: &P,
-    tell: Teller<'_>,
+    sink: TraceSink<'_>,
 ) -> Result<(u64, Vec<P::Output>)> {
     if workers == 0 {
-        return Err(TeamError::Size.into());
+        return Err(TeamError::InvalidSize.into());
     }
-    let tell_work_first = |worker, event| {
-        let is_by_itself = matches!(
+    let timed_sink = |worker, event| {
+        let is_nonblocking = matches!(
             event,
-            Event::Read(..) | Event::Write(..) | Event::Race(_) | Event::Count(..)
+            Event::Read(..) | Event::Write(..) | Event::RacyAccess(_) | Event::FetchAdd(..)
         );
-        if let Some(work) = (!is_by_itself).then(new_work).filter(|work| *work > 0) {
-            tell(worker, Event::Work(work));
+        if let Some(work) = (!is_nonblocking)
+            .then(take_cpu_time)
+            .filter(|work| *work > 0)
+        {
+            sink(worker, Event::Compute(work));
         }
-        tell(worker, event);
+        sink(worker, event);
     };
-    run_told(workers, program, Some(&tell_work_first))
+    run_with_sink(workers, program, Some(&timed_sink))
 }
 
 /// What this thread has done since its last event was to wait for others, or to wake them. With a thousand threads on a few
 /// processors that is more than their work.
-pub(super) fn forget_work() {
-    new_work();
+pub(super) fn discard_cpu_time() {
+    take_cpu_time();
 }
 
 /// Microseconds that this thread has had a processor for since it asked last.
-fn new_work() -> u64 {
+fn take_cpu_time() -> u64 {
     thread_local! {
-        static TOLD: Cell<u64> = const { Cell::new(0) };
+        static REPORTED_MICROS: Cell<u64> = const { Cell::new(0) };
     }
-    let all = clock_gettime(ClockId::ThreadCPUTime);
-    let all = all.tv_sec as u64 * 1_000_000 + all.tv_nsec as u64 / 1000;
-    all - TOLD.replace(all)
+    let total = clock_gettime(ClockId::ThreadCPUTime);
+    let total = total.tv_sec as u64 * 1_000_000 + total.tv_nsec as u64 / 1000;
+    total - REPORTED_MICROS.replace(total)
 }

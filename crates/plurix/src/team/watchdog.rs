@@ -11,13 +11,13 @@ use plurix_net::Address;
 use plurix_protocol::Time;
 use plurix_protocol::team::liveness::{FailureDetector, Participant, PeerAction, Verdict};
 use plurix_wire::Rank;
-use plurix_wire::message::insight::TeamHealth;
+use plurix_wire::message::introspection::TeamHealth;
 use tracing::warn;
 
 use super::TeamError;
 use super::engine::Engine;
-use super::record::{self, Formation};
-use super::waits::ns;
+use super::record::{self, Epoch};
+use super::wait_time::ns;
 use crate::session::SessionWatch;
 use crate::station::Station;
 
@@ -105,22 +105,22 @@ pub(super) struct Watchdog {
 }
 
 impl Watchdog {
-    pub(super) fn new(session: SessionWatch, team: &str, formation: &Formation) -> Self {
-        let mut hosts: Vec<&str> = formation.addresses.iter().map(Address::host).collect();
+    pub(super) fn new(session: SessionWatch, team: &str, epoch: &Epoch) -> Self {
+        let mut hosts: Vec<&str> = epoch.addresses.iter().map(Address::host).collect();
         hosts.sort_unstable();
         hosts.dedup();
-        let stations = formation.incarnations.iter().zip(&formation.addresses);
+        let stations = epoch.incarnations.iter().zip(&epoch.addresses);
         let participants = stations.map(|(incarnation, address)| Participant {
             incarnation: *incarnation,
             host: hosts.partition_point(|host| *host < address.host()) as u16,
         });
         let participants: Vec<_> = participants.collect();
-        let rank = Rank(formation.rank);
+        let rank = Rank(epoch.rank);
         Self {
             detector: FailureDetector::new(Time(0), session.failure_timeout(), rank, &participants),
             warnings: Warnings::new(session, team),
             rank,
-            addresses: formation.addresses.clone(),
+            addresses: epoch.addresses.clone(),
             origin: Instant::now(),
             probes: channel(),
             heartbeats: Vec::new(),
@@ -131,11 +131,11 @@ impl Watchdog {
     ///
     /// # Errors
     /// [`TeamError::Excluded`] or [`TeamError::Fenced`] if this station must leave the team.
-    pub(super) fn check_meeting(&mut self, connected: &[Rank]) -> Result<(), TeamError> {
+    pub(super) fn check_connecting(&mut self, connected: &[Rank]) -> Result<(), TeamError> {
         let now = self.now();
         connected
             .iter()
-            .for_each(|rank| self.detector.heard(now, *rank));
+            .for_each(|rank| self.detector.on_received(now, *rank));
         let verdict = self.tick();
         self.heartbeats.clear();
         let warning = self.partition();
@@ -166,7 +166,7 @@ impl Watchdog {
                 Some(Verdict::PeerFailed(rank)) if engine.with(|core| core.peer.has_left(rank)) => {
                     self.detector.forget(rank);
                 }
-                Some(verdict) => return engine.lose(self.error(verdict)),
+                Some(verdict) => return engine.report_failure(self.error(verdict)),
             }
         }
     }
@@ -180,7 +180,7 @@ impl Watchdog {
         let ranks = std::mem::take(&mut self.heartbeats);
         for (rank, total) in engine.send_heartbeats(&ranks) {
             if std::mem::replace(&mut received[usize::from(rank.0)], total) != total {
-                self.detector.heard(self.now(), rank);
+                self.detector.on_received(self.now(), rank);
             }
         }
     }
@@ -228,9 +228,9 @@ impl Watchdog {
     }
 
     fn error(&self, verdict: Verdict) -> TeamError {
-        let lost = |rank, why: &str| TeamError::Lost {
+        let lost = |rank, reason: &str| TeamError::PeerFailed {
             rank,
-            why: why.into(),
+            reason: reason.into(),
         };
         match verdict {
             Verdict::PeerFailed(rank) => lost(rank, "the cluster has declared it failed"),
@@ -267,15 +267,20 @@ impl CheckpointClock {
         // A longer gap means that the process was suspended, and no work was done.
         self.age += elapsed.filter(|it| *it < OVERDUE_GRACE).unwrap_or_default();
         engine.with(|core| {
-            if std::mem::replace(&mut self.taken, core.lines.taken) != self.taken {
+            if std::mem::replace(&mut self.taken, core.checkpoints.taken) != self.taken {
                 self.age = Duration::ZERO;
             }
             let limit = core
-                .lines
+                .checkpoints
                 .interval()?
                 .saturating_mul(2)
                 .saturating_add(OVERDUE_GRACE);
-            let warning = || format!("a checkpoint is overdue: {}", core.lines.obstacle());
+            let warning = || {
+                format!(
+                    "a checkpoint is overdue: {}",
+                    core.checkpoints.overdue_reason()
+                )
+            };
             (self.age > limit).then(|| (warning(), self.age))
         })
     }

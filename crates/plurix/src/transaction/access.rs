@@ -1,7 +1,7 @@
 //! Reading and writing the heap inside a transaction.
 
 use plurix_memory::AccessError;
-use plurix_protocol::station::{Install, Miss};
+use plurix_protocol::station::{InstallPages, Miss};
 use plurix_wire::PageNumber;
 use tracing::trace_span;
 use zerocopy::IntoBytes;
@@ -43,7 +43,7 @@ impl Transaction<'_> {
         }
         let mut error = error;
         loop {
-            self.bring(error, extent(ptr))?;
+            self.fetch_extent(error, extent(ptr))?;
             match T::read(self.pages, ptr.repr()) {
                 Ok(value) => return Ok(value),
                 Err(next) => error = next,
@@ -56,13 +56,13 @@ impl Transaction<'_> {
     #[inline]
     pub fn get_mut<T: Pointee + ?Sized>(&mut self, ptr: Ptr<T>) -> Result<&mut T> {
         // Opened twice because of the borrow checker: the second time is a test of two bits.
-        if let Err(error) = T::open(self.pages, ptr.repr()) {
+        if let Err(error) = T::read_mut(self.pages, ptr.repr()) {
             self.open_missing(ptr, error)?;
         }
         if ptr.is_null() {
             return Err(ErrorKind::Null.into());
         }
-        Ok(T::open(self.pages, ptr.repr())?)
+        Ok(T::read_mut(self.pages, ptr.repr())?)
     }
 
     #[cold]
@@ -70,8 +70,8 @@ impl Transaction<'_> {
     fn open_missing<T: Pointee + ?Sized>(&mut self, ptr: Ptr<T>, error: AccessError) -> Result<()> {
         let mut error = error;
         loop {
-            self.bring(error, extent(ptr))?;
-            match T::open(self.pages, ptr.repr()) {
+            self.fetch_extent(error, extent(ptr))?;
+            match T::read_mut(self.pages, ptr.repr()) {
                 Ok(_) => return Ok(()),
                 Err(next) => error = next,
             }
@@ -98,7 +98,7 @@ impl Transaction<'_> {
     pub fn set_slice<T: Plain>(&mut self, ptr: Ptr<[T]>, values: &[T]) -> Result<()> {
         if ptr.len() != values.len() {
             let (expected, found) = (ptr.len(), values.len());
-            return Err(ErrorKind::LengthDiffers { expected, found }.into());
+            return Err(ErrorKind::LengthMismatch { expected, found }.into());
         }
         if values.is_empty() {
             return Ok(());
@@ -112,7 +112,7 @@ impl Transaction<'_> {
             return Err(ErrorKind::Null.into());
         }
         while let Err(error) = self.pages.overwrite(offset, bytes) {
-            self.bring(error, extent)?;
+            self.fetch_extent(error, extent)?;
         }
         Ok(())
     }
@@ -127,7 +127,7 @@ impl Transaction<'_> {
                 driver
                     .machine
                     .prefetch(PageNumber(absent), last.0 - absent + 1);
-                driver.dispatch();
+                driver.send_pending();
             }
         }
     }
@@ -136,27 +136,32 @@ impl Transaction<'_> {
     fn pages_of(&self, (offset, bytes): Extent) -> Option<(PageNumber, PageNumber)> {
         let end = offset.saturating_add(bytes);
         let is_inside = offset != 0 && bytes != 0 && end <= self.pages.len();
-        is_inside.then(|| (PageNumber::of(offset), PageNumber::of(end - 1)))
+        is_inside.then(|| {
+            (
+                PageNumber::containing(offset),
+                PageNumber::containing(end - 1),
+            )
+        })
     }
 
     /// Fetches the page that an access misses, and all others of the value or slice, or says what is
     /// wrong with the access. To look for the next one that is missing costs an access, so a long slice
     /// would be looked through as often as it has pages.
-    fn bring(&self, error: AccessError, extent: Extent) -> Result<()> {
-        self.resolve(error)?;
+    fn fetch_extent(&self, error: AccessError, extent: Extent) -> Result<()> {
+        self.handle_access_error(error)?;
         let Some((first, last)) = self.pages_of(extent) else {
             return Ok(());
         };
         for page in (first.0..=last.0).map(PageNumber) {
             if !self.pages.is_present(page) {
-                self.resolve(AccessError::Missing { page })?;
+                self.handle_access_error(AccessError::Missing { page })?;
             }
         }
         Ok(())
     }
 
     /// Fetches the page that an access misses, or says what is wrong with the access.
-    fn resolve(&self, error: AccessError) -> Result<()> {
+    fn handle_access_error(&self, error: AccessError) -> Result<()> {
         let AccessError::Missing { page } = error else {
             return Err(error.into());
         };
@@ -164,14 +169,14 @@ impl Transaction<'_> {
             return Err(ErrorKind::Restart.into());
         }
         self.misses.set(self.misses.get() + 1);
-        fetch(self.shared, &*self.pages, page).map_err(|why| self.poisoned(why))
+        fetch(self.shared, &*self.pages, page).map_err(|reason| self.poisoned(reason))
     }
 }
 
 /// Waits until a page that the running transaction misses is in `memory`.
 pub(super) fn fetch(
     shared: &Shared,
-    memory: &impl Install,
+    memory: &impl InstallPages,
     page: PageNumber,
 ) -> std::result::Result<(), Retry> {
     let _traced = trace_span!(target: "plurix::transaction", "miss", page = page.0).entered();
@@ -180,15 +185,15 @@ pub(super) fn fetch(
         let miss = driver.machine.miss(page, memory);
         match miss {
             // No history has bytes that were with a station: it was too slow for others.
-            Miss::SnapshotTooOld if driver.machine.keeps_changes() => return Err(Retry::Conflict),
+            Miss::SnapshotTooOld if driver.machine.retains_writes() => return Err(Retry::Conflict),
             Miss::SnapshotTooOld => return Err(Retry::SnapshotTooOld),
-            Miss::Lost => return Err(Retry::Lost),
+            Miss::SessionLost => return Err(Retry::SessionLost),
             Miss::Installed | Miss::Pending => {}
         }
         // Sends what the miss has asked for. While that travels there is time to have memory for it.
-        driver.dispatch();
-        if let Some(run) = driver.machine.take_asked() {
-            memory.prepare(run);
+        driver.send_pending();
+        if let Some(requested) = driver.machine.take_new_window() {
+            memory.prepare(requested);
         }
         if miss == Miss::Installed {
             return Ok(());
@@ -197,8 +202,8 @@ pub(super) fn fetch(
             .wait(None, |machine| machine.has_arrived(page))
             .is_err()
         {
-            return Err(Retry::Lost);
+            return Err(Retry::SessionLost);
         }
-        driver.tally.missed();
+        driver.metrics.record_miss();
     }
 }

@@ -14,7 +14,7 @@
 //! ignored, and it runs again.
 
 mod access;
-mod promises;
+mod guarantees;
 mod slices;
 mod waiting;
 
@@ -23,12 +23,12 @@ use std::time::Duration;
 
 use plurix_memory::HeapMemory;
 use plurix_protocol::station::State;
-use plurix_wire::message::PageRun;
+use plurix_wire::message::PageRange;
 use plurix_wire::{CommitId, CommitNumber, Generation, Incarnation};
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::session::{Driver, Shared};
-pub(crate) use promises::Promises;
+pub(crate) use guarantees::Guarantees;
 pub(crate) use slices::Slices;
 
 /// A running transaction. `&T` and `&mut T` lent by it are plain memory: the heap does not change
@@ -39,45 +39,45 @@ pub struct Transaction<'s> {
     /// Why it cannot succeed any more.
     pub(crate) poison: Cell<Option<Retry>>,
     pub(crate) misses: Cell<u64>,
-    pub(crate) on_commit: Effects,
-    pub(crate) begun: Begun,
+    pub(crate) on_commit: CommitCallbacks,
+    pub(crate) start: AttemptStart,
     /// How many bytes of large blocks it may zero itself; for more it is given up, so that they are
     /// zeroed before it.
-    pub(crate) zeroing_left: u64,
+    pub(crate) zeroing_budget: u64,
     /// The limit of a wait is over.
     pub(crate) has_timed_out: bool,
-    pub(crate) promises: Promises,
+    pub(crate) guarantees: Guarantees,
     /// Others are in flight before it.
     pub(crate) is_pipelined: bool,
 }
 
 /// What happens once a transaction has.
-pub(crate) type Effects = Vec<Box<dyn FnOnce() + Send>>;
+pub(crate) type CommitCallbacks = Vec<Box<dyn FnOnce() + Send>>;
 
 /// What is settled when an attempt begins.
-pub(crate) struct Begun {
+pub(crate) struct AttemptStart {
     /// The arena that allocations come from.
     pub(crate) arena: usize,
     pub(crate) snapshot: CommitNumber,
     pub(crate) id: CommitId,
 }
 
-impl Begun {
+impl AttemptStart {
     /// Begins at the newest snapshot that has arrived; waits for a session if there is none.
-    pub(crate) fn on(driver: &mut Driver, pages: &mut HeapMemory) -> Result<Self> {
+    pub(crate) fn begin(driver: &mut Driver, pages: &mut HeapMemory) -> Result<Self> {
         if driver.machine.begin(pages).is_none() {
             driver.wait(None, |machine| matches!(machine.state(), State::Active))?;
-            let begun = driver.machine.begin(pages);
-            begun.expect("an active station has a session");
+            let started = driver.machine.begin(pages);
+            started.expect("an active station has a session");
         }
-        Ok(Self::of(driver))
+        Ok(Self::current(driver))
     }
 
     /// A transaction has just begun.
-    pub(crate) fn of(driver: &Driver) -> Self {
+    pub(crate) fn current(driver: &Driver) -> Self {
         let machine = &driver.machine;
         let station = machine.station();
-        let id = machine.next_commit();
+        let id = machine.next_commit_id();
         Self {
             arena: station.expect("an active station has a number").0 as usize,
             snapshot: machine.snapshot(),
@@ -96,12 +96,12 @@ pub(crate) enum Retry {
     /// The snapshot must be the newest, and is not, or not known to be.
     Stale,
     /// The session ended under it, or waiting failed for good, of which the next attempt to wait says why.
-    Lost,
+    SessionLost,
     /// These pages, free before it, must be zeroed first.
-    Unscrubbed(PageRun),
+    NeedsZeroing(PageRange),
     /// The program waits for a change of what it has read; all waits of a transaction take no longer than
     /// this.
-    Waits(Option<Duration>),
+    WaitForChange(Option<Duration>),
 }
 
 impl Retry {
@@ -112,9 +112,9 @@ impl Retry {
             Self::LogFull => "log full",
             Self::SnapshotTooOld => "snapshot too old",
             Self::Stale => "stale",
-            Self::Lost => "lost",
-            Self::Unscrubbed(_) => "unscrubbed",
-            Self::Waits(_) => "waits",
+            Self::SessionLost => "lost",
+            Self::NeedsZeroing(_) => "unscrubbed",
+            Self::WaitForChange(_) => "waits",
         }
     }
 }
@@ -136,8 +136,8 @@ impl Transaction<'_> {
     /// assert!(refused.is_err());
     /// # Ok::<_, plurix::Error>(())
     /// ```
-    pub fn abort(&self, why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
-        ErrorKind::Aborted(why.into()).into()
+    pub fn abort(&self, reason: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
+        ErrorKind::Aborted(reason.into()).into()
     }
 
     /// Runs `effect` once this transaction is in the heap, at most once: if the process dies in
@@ -149,7 +149,7 @@ impl Transaction<'_> {
     /// The commit at which this attempt sees the heap.
     #[must_use]
     pub fn snapshot(&self) -> CommitNumber {
-        self.begun.snapshot
+        self.start.snapshot
     }
 
     /// The generation of the heap that commit numbers belong to.
@@ -162,14 +162,14 @@ impl Transaction<'_> {
     /// names it. An attempt that does not get so far leaves the id to the next one.
     #[must_use]
     pub fn id(&self) -> CommitId {
-        self.begun.id
+        self.start.id
     }
 
     /// This life of the station: what a program writes beside something that it takes, so that others
     /// can ask whether it still [is alive](Self::is_alive). No other life of any station is the same.
     #[must_use]
     pub fn incarnation(&self) -> Incarnation {
-        self.begun.id.incarnation
+        self.start.id.incarnation
     }
 
     /// Whether this life of a station is among the living, as of the snapshot. One that is not has no
@@ -212,9 +212,9 @@ impl Transaction<'_> {
         incarnation == self.incarnation() || self.shared.driver().machine.is_alive(incarnation)
     }
 
-    /// Gives the attempt up: it needs zeros where `written` may have been written.
-    pub(crate) fn must_scrub(&self, written: PageRun) -> Error {
-        self.poisoned(Retry::Unscrubbed(written))
+    /// Gives the attempt up: it needs zeros where `dirty` may have been written.
+    pub(crate) fn restart_for_zeroing(&self, dirty: PageRange) -> Error {
+        self.poisoned(Retry::NeedsZeroing(dirty))
     }
 
     fn poisoned(&self, poison: Retry) -> Error {

@@ -4,7 +4,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use plurix_memory::{AccessError, Exclusive, Lender, Shared as Lent};
+use plurix_memory::{AccessError, Exclusive, HeapSlices, Shared as Lent};
 use plurix_wire::{PAGE_BYTES, PageNumber};
 
 use super::access::fetch;
@@ -15,14 +15,14 @@ use crate::session::Shared;
 
 /// What lends the slices of a transaction, which does nothing else meanwhile. Any thread may ask for some.
 pub(crate) struct Slices<'t> {
-    lender: Lender<'t>,
+    borrows: HeapSlices<'t>,
     shared: &'t Shared,
-    course: Mutex<Course>,
+    fetch_state: Mutex<FetchState>,
 }
 
 /// What the transaction must know when it [resumes](Transaction::resume).
 #[derive(Default)]
-pub(crate) struct Course {
+pub(crate) struct FetchState {
     poison: Option<Retry>,
     /// Pages that were waited for, and for how long.
     pub(crate) misses: Vec<(PageNumber, Duration)>,
@@ -33,9 +33,9 @@ impl Transaction<'_> {
     pub(crate) fn slices(&mut self) -> Slices<'_> {
         let poison = self.poison.get();
         Slices {
-            lender: Lender::new(self.pages),
+            borrows: HeapSlices::new(self.pages),
             shared: self.shared,
-            course: Mutex::new(Course {
+            fetch_state: Mutex::new(FetchState {
                 poison,
                 misses: Vec::new(),
             }),
@@ -43,10 +43,10 @@ impl Transaction<'_> {
     }
 
     /// Goes on after its slices have [ended](Slices::end).
-    pub(crate) fn resume(&mut self, course: &Course) {
-        self.poison.set(course.poison);
+    pub(crate) fn resume(&mut self, fetch_state: &FetchState) {
+        self.poison.set(fetch_state.poison);
         self.misses
-            .set(self.misses.get() + course.misses.len() as u64);
+            .set(self.misses.get() + fetch_state.misses.len() as u64);
     }
 }
 
@@ -54,39 +54,41 @@ impl Slices<'_> {
     /// Lends `count` values from `offset`, to be read.
     pub(crate) fn read<T: Plain>(&self, offset: u64, count: usize) -> Result<Lent<'_, T>> {
         let bytes = count * size_of::<T>();
-        self.with_pages(offset, bytes, || self.lender.slice(offset, count))
+        self.with_pages(offset, bytes, || self.borrows.slice(offset, count))
     }
 
     /// Lends `count` values from `offset`, to be changed.
     pub(crate) fn write<T: Plain>(&self, offset: u64, count: usize) -> Result<Exclusive<'_, T>> {
         let bytes = count * size_of::<T>();
-        self.with_pages(offset, bytes, || self.lender.slice_mut(offset, count))
+        self.with_pages(offset, bytes, || self.borrows.slice_mut(offset, count))
     }
 
     /// Replaces bytes without reading them: others may change those beside them.
     pub(crate) fn overwrite(&self, offset: u64, bytes: &[u8]) -> Result<()> {
-        self.with_pages(offset, bytes.len(), || self.lender.overwrite(offset, bytes))
+        self.with_pages(offset, bytes.len(), || {
+            self.borrows.overwrite(offset, bytes)
+        })
     }
 
     /// Whether the transaction has changed anything, or borrowed it to be changed.
     pub(crate) fn has_writes(&self) -> bool {
-        self.lender.has_writes()
+        self.borrows.has_writes()
     }
 
     /// Asks for the pages of some bytes that will be needed, without waiting for them.
     pub(crate) fn prefetch(&self, offset: u64, bytes: usize) {
-        let absent = pages(offset, bytes).find(|page| !self.lender.is_present(*page));
+        let absent = pages(offset, bytes).find(|page| !self.borrows.is_present(*page));
         if let (Some(first), Some(last)) = (absent, pages(offset, bytes).last()) {
             let mut driver = self.shared.driver();
             driver.machine.prefetch(first, last.0 - first.0 + 1);
-            driver.dispatch();
+            driver.send_pending();
         }
     }
 
     /// The transaction can go on.
-    pub(crate) fn end(self) -> Course {
-        let course = self.course.into_inner();
-        course.unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn end(self) -> FetchState {
+        let fetch_state = self.fetch_state.into_inner();
+        fetch_state.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Tries an access again once the pages of these bytes are here, if one was missing.
@@ -101,7 +103,7 @@ impl Slices<'_> {
             other => return Ok(other?),
         }
         for page in pages(offset, bytes) {
-            if !self.lender.is_present(page) {
+            if !self.borrows.is_present(page) {
                 self.fetch(page)?;
             }
         }
@@ -109,20 +111,22 @@ impl Slices<'_> {
     }
 
     fn fetch(&self, page: PageNumber) -> Result<()> {
-        let mut course = self.course();
-        if course.poison.is_none() {
+        let mut fetch_state = self.fetch_state();
+        if fetch_state.poison.is_none() {
             let begin = Instant::now();
-            course.poison = fetch(self.shared, &self.lender, page).err();
-            course.misses.push((page, begin.elapsed()));
+            fetch_state.poison = fetch(self.shared, &self.borrows, page).err();
+            fetch_state.misses.push((page, begin.elapsed()));
         }
-        match course.poison {
+        match fetch_state.poison {
             None => Ok(()),
             Some(_) => Err(ErrorKind::Restart.into()),
         }
     }
 
-    fn course(&self) -> MutexGuard<'_, Course> {
-        self.course.lock().unwrap_or_else(PoisonError::into_inner)
+    fn fetch_state(&self) -> MutexGuard<'_, FetchState> {
+        self.fetch_state
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 

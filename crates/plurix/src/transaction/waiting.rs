@@ -53,7 +53,7 @@ impl Transaction<'_> {
         self.wait(None)
     }
 
-    /// As [`wait_for_change`](Self::wait_for_change), for no longer than `limit`, which counts from
+    /// As [`wait_for_change`](Self::wait_for_change), for no longer than `timeout`, which counts from
     /// the first wait of this transaction. Then the closure runs once more, and
     /// [`has_timed_out`](Self::has_timed_out) tells it so; if it asks to wait again, the transaction
     /// returns [`ErrorKind::TimedOut`].
@@ -71,8 +71,8 @@ impl Transaction<'_> {
     /// assert_eq!(found, None);
     /// # Ok::<_, plurix::Error>(())
     /// ```
-    pub fn wait_for_change_for(&self, limit: Duration) -> Error {
-        self.wait(Some(limit))
+    pub fn wait_for_change_for(&self, timeout: Duration) -> Error {
+        self.wait(Some(timeout))
     }
 
     /// Whether the limit of [`wait_for_change_for`](Self::wait_for_change_for) was over before this
@@ -82,10 +82,10 @@ impl Transaction<'_> {
         self.has_timed_out
     }
 
-    fn wait(&self, limit: Option<Duration>) -> Error {
+    fn wait(&self, timeout: Option<Duration>) -> Error {
         // An attempt that cannot succeed has nothing to wait for: what it read may be out of date.
         match self.poison.get() {
-            None => self.poisoned(Retry::Waits(limit)),
+            None => self.poisoned(Retry::WaitForChange(timeout)),
             Some(_) => ErrorKind::Restart.into(),
         }
     }

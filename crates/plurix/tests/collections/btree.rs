@@ -7,12 +7,12 @@ use plurix::collections::HeapBTreeMap;
 use plurix::{Result, Transaction};
 use proptest::prelude::*;
 
-use super::{Program, Step, Value, compare, programs, run, stations};
+use super::{Op, Program, Value, compare_with_model, programs, run, stations};
 
 /// Mostly one of a few.
 fn key(number: u64) -> u16 {
-    let most = if number.is_multiple_of(2) { 64 } else { 3000 };
-    (number / 2 % most) as u16
+    let modulus = if number.is_multiple_of(2) { 64 } else { 3000 };
+    (number / 2 % modulus) as u16
 }
 
 fn bound(number: u64) -> Bound<u16> {
@@ -33,7 +33,7 @@ fn is_empty_or_inverted(from: Bound<u16>, to: Bound<u16>) -> bool {
 }
 
 /// Takes entries from both ends as the bits of `sides` say.
-fn range<V: Value>(
+fn check_range<V: Value>(
     tx: &Transaction<'_>,
     map: HeapBTreeMap<u16, V>,
     model: &BTreeMap<u16, V>,
@@ -46,8 +46,8 @@ fn range<V: Value>(
         return Ok(());
     }
     let mut expected = model.range((from, to));
-    for turn in 0u32.. {
-        let (entry, wanted) = if sides.rotate_left(turn) & 1 == 0 {
+    for index in 0u32.. {
+        let (entry, wanted) = if sides.rotate_left(index) & 1 == 0 {
             (found.next(), expected.next())
         } else {
             (found.next_back(), expected.next_back())
@@ -60,20 +60,20 @@ fn range<V: Value>(
     Ok(())
 }
 
-fn take<V: Value>(
+fn apply<V: Value>(
     tx: &mut Transaction<'_>,
     map: HeapBTreeMap<u16, V>,
     model: &mut BTreeMap<u16, V>,
-    &[what, first, second, third]: &Step,
+    &[kind, first, second, third]: &Op,
 ) -> Result<()> {
     let (key, value) = (key(first), V::of(second));
-    match what % 28 {
+    match kind % 28 {
         0..6 => {
             assert_eq!(map.insert(tx, key, value)?, model.insert(key, value));
         }
         6..8 => {
-            let was_there = model.insert(key, value).is_some();
-            assert_eq!(map.set(tx, key, value)?, was_there);
+            let existed = model.insert(key, value).is_some();
+            assert_eq!(map.set(tx, key, value)?, existed);
         }
         8..13 => assert_eq!(map.remove(tx, key)?, model.remove(&key)),
         13..16 => {
@@ -87,9 +87,9 @@ fn take<V: Value>(
             model.insert(key, V::of(9));
         }
         18..20 => {
-            let run = key..key + (second % 600) as u16;
-            map.extend(tx, run.clone().map(|key| (key, V::of(key.into()))))?;
-            model.extend(run.map(|key| (key, V::of(key.into()))));
+            let keys = key..key + (second % 600) as u16;
+            map.extend(tx, keys.clone().map(|key| (key, V::of(key.into()))))?;
+            model.extend(keys.map(|key| (key, V::of(key.into()))));
         }
         20..22 => {
             for key in key..key + (second % 800) as u16 {
@@ -98,7 +98,7 @@ fn take<V: Value>(
         }
         22 => assert_eq!(map.pop_first(tx)?, model.pop_first()),
         23 => assert_eq!(map.pop_last(tx)?, model.pop_last()),
-        24..27 => range(tx, map, model, (bound(first), bound(second)), third as u8)?,
+        24..27 => check_range(tx, map, model, (bound(first), bound(second)), third as u8)?,
         _ => {
             map.clear(tx)?;
             model.clear();
@@ -110,12 +110,12 @@ fn take<V: Value>(
     Ok(())
 }
 
-fn check<V: Value>(programs: &[Program<Step>]) {
-    compare(programs, take::<V>, |tx, map, model| {
+fn check<V: Value>(programs: &[Program<Op>]) {
+    compare_with_model(programs, apply::<V>, |tx, map, model| {
         let all = (Bound::Unbounded, Bound::Unbounded);
         [0, 0xff]
             .into_iter()
-            .try_for_each(|sides| range(tx, map, model, all, sides))
+            .try_for_each(|sides| check_range(tx, map, model, all, sides))
     });
 }
 
@@ -123,18 +123,18 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn an_ordered_map_is_what_std_says(programs in programs(any::<Step>(), 40)) {
+    fn btree_map_matches_model(programs in programs(any::<Op>(), 40)) {
         check::<u64>(&programs);
     }
 
     #[test]
-    fn so_is_one_whose_nodes_hold_few_entries(programs in programs(any::<Step>(), 40)) {
+    fn btree_map_with_large_values_matches_model(programs in programs(any::<Op>(), 40)) {
         check::<[u64; 40]>(&programs);
     }
 }
 
 #[test]
-fn a_sorted_input_fills_the_leaves() {
+fn sorted_insertion_fills_the_leaves() {
     let ([station], _) = &mut stations();
     let map = run(station, |tx| {
         let map = HeapBTreeMap::<u64, u64>::create(tx)?;

@@ -5,18 +5,18 @@ use plurix::{Ptr, Result, Transaction};
 use proptest::prelude::*;
 
 use super::{
-    Step, assert_no_leak, compare, in_new_heap, is_corrupt, is_other_layout, programs, run,
-    stations,
+    Op, assert_no_leak, compare_with_model, in_new_heap, is_corrupt, is_layout_mismatch, programs,
+    run, stations,
 };
 
-fn take(
+fn apply(
     tx: &mut Transaction<'_>,
     bytes: HeapBytes,
     model: &mut Vec<u8>,
-    &[what, length, with, _]: &Step,
+    &[kind, length, seed, _]: &Op,
 ) -> Result<()> {
-    let new: Vec<u8> = (0..length % 300).map(|at| (with ^ at) as u8).collect();
-    match what % 9 {
+    let new: Vec<u8> = (0..length % 300).map(|at| (seed ^ at) as u8).collect();
+    match kind % 9 {
         0..2 => {
             model.clone_from(&new);
             bytes.set(tx, &new)
@@ -26,8 +26,8 @@ fn take(
             bytes.push(tx, &new)
         }
         6 => {
-            model.fill(with as u8);
-            bytes.as_bytes_mut(tx)?.fill(with as u8);
+            model.fill(seed as u8);
+            bytes.as_bytes_mut(tx)?.fill(seed as u8);
             Ok(())
         }
         7 => {
@@ -45,8 +45,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn bytes_do_what_a_vector_does(programs in programs(any::<Step>(), 12)) {
-        compare(&programs, take, |tx, bytes, model| {
+    fn bytes_match_model(programs in programs(any::<Op>(), 12)) {
+        compare_with_model(&programs, apply, |tx, bytes, model| {
             assert_eq!(bytes.as_bytes(tx)?, model);
             assert_eq!((bytes.len(tx)?, bytes.is_empty(tx)?), (model.len(), model.is_empty()));
             assert!(bytes.capacity(tx)? >= model.len());
@@ -56,7 +56,7 @@ proptest! {
 }
 
 #[test]
-fn a_string_that_is_no_utf8_is_not_lent() {
+fn invalid_utf8_is_reported_as_corruption() {
     in_new_heap(|tx| {
         let text = HeapString::new(tx, "täglich")?;
         text.push_str(tx, " grüßt")?;
@@ -65,13 +65,13 @@ fn a_string_that_is_no_utf8_is_not_lent() {
         tx.set(Ptr::<u8>::at(block + 1), b'x')?;
         assert!(is_corrupt(&text.as_str(tx).unwrap_err()));
         let bytes = HeapBytes::from_ptr(Ptr::at(text.as_ptr().offset()));
-        assert!(is_other_layout(&bytes.as_bytes(tx).unwrap_err()));
+        assert!(is_layout_mismatch(&bytes.as_bytes(tx).unwrap_err()));
         text.destroy(tx)
     });
 }
 
 #[test]
-fn a_register_that_is_set_conflicts_with_nobody() {
+fn blind_writes_to_a_cell_do_not_conflict() {
     let (pair, _) = &mut stations::<2>();
     let cell = run(&mut pair[0], |tx| HeapCell::new(tx, [0u64; 8]));
     std::thread::scope(|scope| {

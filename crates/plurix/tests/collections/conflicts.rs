@@ -7,27 +7,27 @@ use plurix::{Result, Station, Transaction};
 use super::{run, stations};
 
 /// How often `one` runs if `other` commits in the middle of its first run.
-fn runs(
+fn count_attempts(
     [first, second]: &mut [Station; 2],
     one: impl Fn(&mut Transaction<'_>) -> Result<()>,
     other: impl Fn(&mut Transaction<'_>) -> Result<()>,
 ) -> u32 {
     first.latest().unwrap();
     second.latest().unwrap();
-    let mut runs = 0;
+    let mut attempts = 0;
     run(first, |tx| {
-        runs += 1;
+        attempts += 1;
         one(tx)?;
-        if runs == 1 {
+        if attempts == 1 {
             second.transaction(&other)?;
         }
         Ok(())
     });
-    runs
+    attempts
 }
 
 #[test]
-fn pushing_and_popping_conflict_only_where_the_queue_is_nearly_empty() {
+fn push_and_pop_conflict_only_on_a_nearly_empty_queue() {
     let (pair, _) = &mut stations();
     let queue = run(&mut pair[0], |tx| {
         let queue = HeapQueue::<u64>::create(tx)?;
@@ -36,20 +36,24 @@ fn pushing_and_popping_conflict_only_where_the_queue_is_nearly_empty() {
     });
     let pop = |tx: &mut Transaction<'_>| queue.pop(tx).map(drop);
     let push = |tx: &mut Transaction<'_>| queue.push(tx, 1);
-    assert_eq!(runs(pair, pop, push), 1);
-    assert_eq!(runs(pair, push, pop), 1);
-    assert_eq!(runs(pair, pop, pop), 2);
-    assert_eq!(runs(pair, push, push), 2);
+    assert_eq!(count_attempts(pair, pop, push), 1);
+    assert_eq!(count_attempts(pair, push, pop), 1);
+    assert_eq!(count_attempts(pair, pop, pop), 2);
+    assert_eq!(count_attempts(pair, push, push), 2);
     run(&mut pair[0], |tx| queue.clear(tx));
-    let look = |tx: &mut Transaction<'_>| {
+    let try_pop = |tx: &mut Transaction<'_>| {
         let first = queue.pop(tx)?;
         tx.alloc(first.unwrap_or(0)).map(drop)
     };
-    assert_eq!(runs(pair, look, push), 2, "it was empty and is not");
+    assert_eq!(
+        count_attempts(pair, try_pop, push),
+        2,
+        "it was empty and is not"
+    );
 }
 
 #[test]
-fn a_known_element_conflicts_with_nobody_who_pushes() {
+fn element_pointer_does_not_conflict_with_push() {
     let (pair, _) = &mut stations();
     let (vec, third) = run(&mut pair[0], |tx| {
         let vec = HeapVec::<u64>::create(tx)?;
@@ -57,7 +61,7 @@ fn a_known_element_conflicts_with_nobody_who_pushes() {
         Ok((vec, vec.ptr(tx, 3)?.expect("there are a hundred")))
     });
     let push = |tx: &mut Transaction<'_>| vec.push(tx, 1).map(drop);
-    let known = |tx: &mut Transaction<'_>| {
+    let by_ptr = |tx: &mut Transaction<'_>| {
         *tx.get_mut(third)? += 1;
         Ok(())
     };
@@ -66,13 +70,13 @@ fn a_known_element_conflicts_with_nobody_who_pushes() {
         tx.set(fourth, 1)
     };
     let index = |tx: &mut Transaction<'_>| vec.set(tx, 5, 1).map(drop);
-    assert_eq!(runs(pair, known, push), 1);
-    assert_eq!(runs(pair, slot, push), 1);
-    assert_eq!(runs(pair, index, push), 2);
+    assert_eq!(count_attempts(pair, by_ptr, push), 1);
+    assert_eq!(count_attempts(pair, slot, push), 1);
+    assert_eq!(count_attempts(pair, index, push), 2);
 }
 
 #[test]
-fn a_changed_value_is_in_nobodys_way_but_its_readers() {
+fn value_update_conflicts_only_with_its_readers() {
     let (pair, _) = &mut stations();
     let map = run(&mut pair[0], |tx| {
         let map = HeapBTreeMap::<u64, u64>::create(tx)?;
@@ -87,15 +91,15 @@ fn a_changed_value_is_in_nobodys_way_but_its_readers() {
     };
     let set = |tx: &mut Transaction<'_>| map.set(tx, 10, 1).map(drop);
     let insert = |tx: &mut Transaction<'_>| map.insert(tx, 11, 1).map(drop);
-    let look = |tx: &mut Transaction<'_>| {
+    let lookup = |tx: &mut Transaction<'_>| {
         let found = map.contains(tx, 10)?;
         tx.alloc(u64::from(found)).map(drop)
     };
     // A line has eight values, a leaf fifty.
-    assert_eq!(runs(pair, add(10), add(40)), 1);
-    assert_eq!(runs(pair, add(10), add(10)), 2);
-    assert_eq!(runs(pair, set, set), 1);
-    assert_eq!(runs(pair, look, set), 1);
-    assert_eq!(runs(pair, look, insert), 2);
-    assert_eq!(runs(pair, add(1000), insert), 1);
+    assert_eq!(count_attempts(pair, add(10), add(40)), 1);
+    assert_eq!(count_attempts(pair, add(10), add(10)), 2);
+    assert_eq!(count_attempts(pair, set, set), 1);
+    assert_eq!(count_attempts(pair, lookup, set), 1);
+    assert_eq!(count_attempts(pair, lookup, insert), 2);
+    assert_eq!(count_attempts(pair, add(1000), insert), 1);
 }

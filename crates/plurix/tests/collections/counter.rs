@@ -4,7 +4,7 @@ use plurix::Transaction;
 use plurix::collections::Counter;
 use proptest::prelude::*;
 
-use super::{assert_no_leak, cluster, compare, is_other_layout, programs, run};
+use super::{assert_no_leak, cluster, compare_with_model, is_layout_mismatch, programs, run};
 
 #[test]
 fn stations_add_without_a_conflict() {
@@ -33,8 +33,8 @@ fn stations_add_without_a_conflict() {
         tx.remove_root("counter")?;
         counter.destroy(tx)
     });
-    let gone = station.transaction(|tx| counter.get(tx)).unwrap_err();
-    assert!(is_other_layout(&gone), "{gone}");
+    let error = station.transaction(|tx| counter.get(tx)).unwrap_err();
+    assert!(is_layout_mismatch(&error), "{error}");
     assert_no_leak(station);
 }
 
@@ -42,12 +42,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
 
     #[test]
-    fn a_counter_is_the_sum_of_what_was_added(programs in programs(any::<i64>(), 5)) {
+    fn counter_equals_sum_of_additions(programs in programs(any::<i64>(), 5)) {
         let add = |tx: &mut Transaction<'_>, counter: Counter, sum: &mut i64, &change: &i64| {
             *sum = sum.wrapping_add(change);
             counter.add(tx, change)
         };
-        compare(&programs, add, |tx, counter, &sum| {
+        compare_with_model(&programs, add, |tx, counter, &sum| {
             assert_eq!(counter.get(tx)?, sum);
             Ok(())
         });

@@ -9,12 +9,12 @@ use super::in_new_heap;
 
 #[plurix::plain]
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+struct Position {
     row: u32,
     column: u32,
 }
 
-impl PlainKey for Place {}
+impl PlainKey for Position {}
 
 #[test]
 fn hashes_are_part_of_the_format() {
@@ -22,7 +22,7 @@ fn hashes_are_part_of_the_format() {
     let found: Vec<u64> = [0, 1, 8, 9, 16, 17, 32, 33, 40]
         .map(|length| <HeapStr as Key>::hash_of(&text[..length]))
         .into();
-    assert_eq!(found, EXPECTED, "{found:#x?}");
+    assert_eq!(found, EXPECTED_HASHES, "{found:#x?}");
     assert_eq!(
         u64::hash_of(1),
         <[u8; 8]>::hash_of([1, 0, 0, 0, 0, 0, 0, 0])
@@ -30,7 +30,7 @@ fn hashes_are_part_of_the_format() {
     assert_ne!(u64::hash_of(1), u32::hash_of(1));
 }
 
-const EXPECTED: [u64; 9] = [
+const EXPECTED_HASHES: [u64; 9] = [
     0x2afa_3043_c0fb_b4d2,
     0xa036_dcd5_e589_0ac0,
     0x45bb_b523_d720_032c,
@@ -43,21 +43,21 @@ const EXPECTED: [u64; 9] = [
 ];
 
 #[test]
-fn a_hash_spreads_over_all_of_its_bits() {
+fn hash_bits_are_evenly_distributed() {
     // Of 2^16 keys that differ in few bits, each 8 bits of the hash, wherever, take all values about as
     // often.
-    for step in [1u64, 8, 1 << 20, 1 << 48] {
+    for stride in [1u64, 8, 1 << 20, 1 << 48] {
         for shift in [0, 8, 28, 44, 56] {
-            let mut seen = [0u32; 256];
+            let mut histogram = [0u32; 256];
             for key in 0..1u64 << 16 {
-                let hash = u64::hash_of(key.wrapping_mul(step));
-                seen[(hash >> shift & 0xff) as usize] += 1;
+                let hash = u64::hash_of(key.wrapping_mul(stride));
+                histogram[(hash >> shift & 0xff) as usize] += 1;
             }
-            let (least, most) = (seen.iter().min().unwrap(), seen.iter().max().unwrap());
-            assert!(
-                *least > 128 && *most < 512,
-                "{step} {shift}: {least} {most}"
+            let (min, max) = (
+                histogram.iter().min().unwrap(),
+                histogram.iter().max().unwrap(),
             );
+            assert!(*min > 128 && *max < 512, "{stride} {shift}: {min} {max}");
         }
     }
 }
@@ -65,13 +65,13 @@ fn a_hash_spreads_over_all_of_its_bits() {
 #[test]
 fn each_kind_of_key_finds_its_value() {
     in_new_heap(|tx| {
-        let places = HeapMap::<Place, u64>::create(tx)?;
+        let positions = HeapMap::<Position, u64>::create(tx)?;
         let words = HeapMap::<HeapStr, u64>::create(tx)?;
         let names = HeapMap::<InlineString<8>, u64>::create(tx)?;
         let wide = HeapMap::<[u8; 33], u64>::create(tx)?;
         for i in 0..200u64 {
             let (row, column) = (i as u32 / 10, i as u32 % 10);
-            places.insert(tx, Place { row, column }, i)?;
+            positions.insert(tx, Position { row, column }, i)?;
             words.insert(tx, &"word ".repeat(i as usize % 7).clone(), i)?;
             words.insert(tx, &format!("the word {i}"), i)?;
             names.insert(tx, &format!("n{i}"), i)?;
@@ -79,7 +79,7 @@ fn each_kind_of_key_finds_its_value() {
         }
         for i in 0..200u64 {
             let (row, column) = (i as u32 / 10, i as u32 % 10);
-            assert_eq!(places.get(tx, Place { row, column })?, Some(&i));
+            assert_eq!(positions.get(tx, Position { row, column })?, Some(&i));
             assert_eq!(words.get(tx, &format!("the word {i}"))?, Some(&i));
             assert_eq!(names.get(tx, &format!("n{i}"))?, Some(&i));
             assert_eq!(wide.get(tx, [i as u8; 33])?, Some(&i));
@@ -92,7 +92,7 @@ fn each_kind_of_key_finds_its_value() {
         assert_eq!(words.remove(tx, "the word 7")?, None);
         let too_long = names.insert(tx, "nine byte", 0).unwrap_err();
         assert!(matches!(too_long.kind(), ErrorKind::StringTooLong { .. }));
-        places.destroy(tx)?;
+        positions.destroy(tx)?;
         words.destroy(tx)?;
         names.destroy(tx)?;
         wide.destroy(tx)
@@ -112,7 +112,7 @@ fn strings_are_ordered_by_their_bytes() {
                 let expected: Ordering = first.cmp(&second);
                 assert_eq!(stored.compare(tx, other)?, expected, "{text:?} {other:?}");
                 assert_eq!(inline.compare(tx, other)?, expected);
-                assert_eq!(stored.is(tx, other)?, first == second);
+                assert_eq!(stored.matches(tx, other)?, first == second);
             }
             stored.destroy(tx)?;
         }

@@ -6,11 +6,11 @@
 mod btree;
 mod bytes;
 mod conflicts;
+mod corruption;
 mod counter;
-mod damage;
 mod keys;
 mod map;
-mod owned;
+mod ownership;
 mod queue;
 mod vec;
 
@@ -78,40 +78,40 @@ impl Value for [u64; 40] {
 }
 
 /// Chance, which a test makes a step of: the first number says what is done, the others with what.
-type Step = [u64; 4];
+type Op = [u64; 4];
 
 /// What one station does in one transaction, and whether that commits.
 type Program<S> = (usize, Vec<S>, bool);
 
 fn programs<S: Debug>(
-    step: impl Strategy<Value = S>,
-    steps_max: usize,
+    op: impl Strategy<Value = S>,
+    max_ops: usize,
 ) -> impl Strategy<Value = Vec<Program<S>>> {
-    let steps = prop::collection::vec(step, 1..steps_max);
-    prop::collection::vec((0usize..3, steps, prop::bool::weighted(0.8)), 1..30)
+    let ops = prop::collection::vec(op, 1..max_ops);
+    prop::collection::vec((0usize..3, ops, prop::bool::weighted(0.8)), 1..30)
 }
 
 /// Runs `programs`, each on its station, on a new collection and on a model: `step` does one step of
 /// both and compares what they return, `check` compares the whole. Nothing is left when the collection
 /// is destroyed.
-fn compare<C: Collection, S, M: Clone + Default>(
+fn compare_with_model<C: Collection, S, M: Clone + Default>(
     programs: &[Program<S>],
-    step: impl Fn(&mut Transaction<'_>, C, &mut M, &S) -> Result<()>,
+    apply: impl Fn(&mut Transaction<'_>, C, &mut M, &S) -> Result<()>,
     check: impl Fn(&Transaction<'_>, C, &M) -> Result<()>,
 ) {
     let mut cluster = cluster(3);
-    let made = run(&mut cluster.stations()[0], C::create);
+    let collection = run(&mut cluster.stations()[0], C::create);
     let mut model = M::default();
-    for (station, steps, commits) in programs {
+    for (station, ops, commits) in programs {
         let station = &mut cluster.stations()[*station];
         // The model knows what the other stations did, so this one must.
         station.latest().unwrap();
         let result = station.transaction(|tx| {
             let mut after = model.clone();
-            for each in steps {
-                step(tx, made, &mut after, each)?;
+            for each in ops {
+                apply(tx, collection, &mut after, each)?;
             }
-            check(tx, made, &after)?;
+            check(tx, collection, &after)?;
             if *commits {
                 Ok(after)
             } else {
@@ -127,8 +127,8 @@ fn compare<C: Collection, S, M: Clone + Default>(
     station.latest().unwrap();
     station.check_heap().unwrap();
     run(station, |tx| {
-        check(tx, made, &model)?;
-        made.destroy(tx)
+        check(tx, collection, &model)?;
+        collection.destroy(tx)
     });
     assert_no_leak(station);
 }
@@ -137,6 +137,6 @@ fn is_corrupt(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Corrupt { .. })
 }
 
-fn is_other_layout(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::LayoutDiffers { .. })
+fn is_layout_mismatch(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::LayoutMismatch { .. })
 }

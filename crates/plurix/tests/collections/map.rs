@@ -8,16 +8,17 @@ use plurix::{Ptr, Result, Transaction};
 use proptest::prelude::*;
 
 use super::{
-    Step, Value, assert_no_leak, compare, in_new_heap, is_other_layout, programs, run, stations,
+    Op, Value, assert_no_leak, compare_with_model, in_new_heap, is_layout_mismatch, programs, run,
+    stations,
 };
 
 /// A key made of a number.
-trait Numbered: Key {
+trait TestKey: Key {
     fn with<R>(number: u16, then: impl FnOnce(Self::Query<'_>) -> R) -> R;
     fn number(&self, tx: &Transaction<'_>) -> Result<u16>;
 }
 
-impl Numbered for u16 {
+impl TestKey for u16 {
     fn with<R>(number: u16, then: impl FnOnce(u16) -> R) -> R {
         then(number)
     }
@@ -27,7 +28,7 @@ impl Numbered for u16 {
     }
 }
 
-impl Numbered for HeapStr {
+impl TestKey for HeapStr {
     fn with<R>(number: u16, then: impl FnOnce(&str) -> R) -> R {
         then(&format!("key number {number}"))
     }
@@ -38,17 +39,17 @@ impl Numbered for HeapStr {
     }
 }
 
-fn take<K: Numbered, V: Value>(
+fn apply<K: TestKey, V: Value>(
     tx: &mut Transaction<'_>,
     map: HeapMap<K, V>,
     model: &mut BTreeMap<u16, V>,
-    &[what, key, count, value]: &Step,
+    &[kind, key, count, value]: &Op,
 ) -> Result<()> {
     let key = (key % 4000) as u16;
     // Now and then many keys from one on.
     let count = if count % 5 == 0 { count / 5 % 600 } else { 1 };
     let keys = key..key + count as u16;
-    match what % 24 {
+    match kind % 24 {
         0..10 => {
             for key in keys {
                 let old = K::with(key, |key| map.insert(tx, key, V::of(value)))?;
@@ -73,9 +74,10 @@ fn take<K: Numbered, V: Value>(
         }
         22 => {
             let modulus = (value % 8 + 1) as u16;
-            let keeps = |key: u16, value: &V| !key.is_multiple_of(modulus) || *value == V::of(9);
-            model.retain(|key, value| keeps(*key, value));
-            map.retain(tx, |tx, key, value| Ok(keeps(key.number(tx)?, value)))?;
+            let predicate =
+                |key: u16, value: &V| !key.is_multiple_of(modulus) || *value == V::of(9);
+            model.retain(|key, value| predicate(*key, value));
+            map.retain(tx, |tx, key, value| Ok(predicate(key.number(tx)?, value)))?;
         }
         _ => {
             model.clear();
@@ -85,7 +87,7 @@ fn take<K: Numbered, V: Value>(
     Ok(())
 }
 
-fn check<K: Numbered, V: Value>(
+fn check<K: TestKey, V: Value>(
     tx: &Transaction<'_>,
     map: HeapMap<K, V>,
     model: &BTreeMap<u16, V>,
@@ -103,8 +105,8 @@ fn check<K: Numbered, V: Value>(
     for number in (0..4600).step_by(7) {
         let value = K::with(number, |key| map.get(tx, key))?;
         assert_eq!(value, model.get(&number), "{number}");
-        let is_there = K::with(number, |key| map.contains_key(tx, key))?;
-        assert_eq!(is_there, model.contains_key(&number));
+        let exists = K::with(number, |key| map.contains_key(tx, key))?;
+        assert_eq!(exists, model.contains_key(&number));
     }
     Ok(())
 }
@@ -113,18 +115,18 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn a_map_does_what_the_model_does(programs in programs(any::<Step>(), 12)) {
-        compare(&programs, take::<u16, u64>, check);
+    fn map_matches_model(programs in programs(any::<Op>(), 12)) {
+        compare_with_model(&programs, apply::<u16, u64>, check);
     }
 
     #[test]
-    fn so_does_one_of_strings_and_large_values(programs in programs(any::<Step>(), 6)) {
-        compare(&programs, take::<HeapStr, [u64; 40]>, check);
+    fn map_with_string_keys_and_large_values_matches_model(programs in programs(any::<Op>(), 6)) {
+        compare_with_model(&programs, apply::<HeapStr, [u64; 40]>, check);
     }
 }
 
 #[test]
-fn a_map_emptied_key_by_key_keeps_little() {
+fn removing_all_keys_frees_the_leaves() {
     let ([station], _) = &mut stations();
     let map = run(station, HeapMap::<u64, u64>::create);
     for first in (0..100_000).step_by(10_000) {
@@ -171,18 +173,18 @@ fn maps_nest() {
 }
 
 #[test]
-fn a_map_of_other_types_is_refused() {
+fn map_with_wrong_types_is_rejected() {
     in_new_heap(|tx| {
         let map = tx.named::<HeapMap<u32, u64>>("map")?;
         assert_eq!(tx.named::<HeapMap<u32, u64>>("map")?, map);
-        assert!(is_other_layout(
+        assert!(is_layout_mismatch(
             &tx.named::<HeapMap<u64, u64>>("map").unwrap_err()
         ));
         let other = HeapMap::<u64, u64>::from_ptr(Ptr::at(map.as_ptr().offset()));
-        assert!(is_other_layout(&other.get(tx, 1).unwrap_err()));
-        assert!(is_other_layout(&other.insert(tx, 1, 1).unwrap_err()));
+        assert!(is_layout_mismatch(&other.get(tx, 1).unwrap_err()));
+        assert!(is_layout_mismatch(&other.insert(tx, 1, 1).unwrap_err()));
         map.destroy(tx)?;
-        assert!(is_other_layout(&map.len(tx).unwrap_err()));
+        assert!(is_layout_mismatch(&map.len(tx).unwrap_err()));
         tx.remove_root("map")
     });
 }
@@ -190,7 +192,7 @@ fn a_map_of_other_types_is_refused() {
 #[test]
 fn stations_that_insert_and_update_different_keys_rarely_conflict() {
     const STATIONS: u64 = 4;
-    const EACH: u64 = 400;
+    const COMMITS_PER_STATION: u64 = 400;
     let (all, _) = &mut stations::<{ STATIONS as usize }>();
     let map = run(&mut all[0], |tx| {
         HeapMap::<u64, u64>::from_entries(tx, (0..100_000).map(|key| (key, 0)))
@@ -205,20 +207,23 @@ fn stations_that_insert_and_update_different_keys_rarely_conflict() {
         for (station, number) in all.iter_mut().zip(0u64..) {
             scope.spawn(move || {
                 let before = station.statistics();
-                for step in 0..EACH {
-                    let (new, old) = (1_000_000 + step * STATIONS, step * STATIONS);
+                for index in 0..COMMITS_PER_STATION {
+                    let (new, old) = (1_000_000 + index * STATIONS, index * STATIONS);
                     run(station, |tx| {
-                        map.insert(tx, new + number, step)?;
+                        map.insert(tx, new + number, index)?;
                         map.update(tx, old + number, |value| *value += 1)
                     });
                 }
                 let after = station.statistics();
-                assert_eq!(after.commits - before.commits, EACH);
+                assert_eq!(after.commits - before.commits, COMMITS_PER_STATION);
                 restarts.fetch_add(after.restarts - before.restarts, Ordering::Relaxed);
             });
         }
     });
-    let (commits, restarts) = (STATIONS * EACH, restarts.load(Ordering::Relaxed));
+    let (commits, restarts) = (
+        STATIONS * COMMITS_PER_STATION,
+        restarts.load(Ordering::Relaxed),
+    );
     println!("{restarts} restarts in {commits} commits of {STATIONS} stations");
     // Each commit writes a leaf of some 6,000; that another station just read it is as rare.
     assert!(restarts * 50 < commits, "{restarts} of {commits}");

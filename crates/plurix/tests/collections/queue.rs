@@ -6,16 +6,16 @@ use plurix::collections::HeapQueue;
 use plurix::{Result, Transaction};
 use proptest::prelude::*;
 
-use super::{Program, Step, Value, compare, programs, run, stations};
+use super::{Op, Program, Value, compare_with_model, programs, run, stations};
 
-fn take<V: Value>(
+fn apply<V: Value>(
     tx: &mut Transaction<'_>,
     queue: HeapQueue<V>,
     model: &mut VecDeque<V>,
-    &[what, number, ..]: &Step,
+    &[kind, number, ..]: &Op,
 ) -> Result<()> {
     let count = number % 300;
-    match what % 17 {
+    match kind % 17 {
         0..6 => {
             queue.push(tx, V::of(number))?;
             model.push_back(V::of(number));
@@ -27,8 +27,8 @@ fn take<V: Value>(
             model.extend((0..count).map(V::of));
         }
         14..16 => {
-            let passed = model.len().min(count as usize);
-            let expected: Vec<V> = model.drain(..passed).collect();
+            let drained = model.len().min(count as usize);
+            let expected: Vec<V> = model.drain(..drained).collect();
             assert_eq!(queue.drain(tx, count as usize)?, expected);
         }
         _ => {
@@ -41,8 +41,8 @@ fn take<V: Value>(
     Ok(())
 }
 
-fn check<V: Value>(programs: &[Program<Step>]) {
-    compare(programs, take::<V>, |tx, queue, model| {
+fn check<V: Value>(programs: &[Program<Op>]) {
+    compare_with_model(programs, apply::<V>, |tx, queue, model| {
         let values = queue.iter(tx)?.map(|value| value.copied());
         assert_eq!(values.collect::<Result<VecDeque<_>>>()?, *model);
         Ok(())
@@ -53,23 +53,23 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn a_queue_is_what_std_says(programs in programs(any::<Step>(), 40)) {
+    fn queue_matches_model(programs in programs(any::<Op>(), 40)) {
         check::<u64>(&programs);
     }
 
     #[test]
-    fn so_is_one_of_large_values(programs in programs(any::<Step>(), 40)) {
+    fn queue_of_large_values_matches_model(programs in programs(any::<Op>(), 40)) {
         check::<[u64; 40]>(&programs);
     }
 
     #[test]
-    fn so_is_one_of_aligned_values(programs in programs(any::<Step>(), 40)) {
+    fn queue_of_aligned_values_matches_model(programs in programs(any::<Op>(), 40)) {
         check::<u128>(&programs);
     }
 }
 
 #[test]
-fn a_consumer_sleeps_until_there_is_an_element() {
+fn pop_wait_blocks_until_an_element_arrives() {
     const JOBS: u64 = 1000;
     let ([producer, consumer], _) = &mut stations();
     let (jobs, answers) = run(producer, |tx| {
@@ -96,7 +96,7 @@ fn a_consumer_sleeps_until_there_is_an_element() {
 }
 
 #[test]
-fn a_wait_with_a_limit_ends_without_an_element_or_with_the_first() {
+fn pop_wait_for_times_out_or_returns_the_first_element() {
     use std::time::Duration;
     let ([producer, consumer], _) = &mut stations();
     let jobs = run(producer, |tx| tx.named::<HeapQueue<u64>>("jobs"));

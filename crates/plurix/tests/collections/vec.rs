@@ -4,26 +4,26 @@ use plurix::collections::HeapVec;
 use plurix::{Result, Transaction};
 use proptest::prelude::*;
 
-use super::{Step, compare, in_new_heap, programs};
+use super::{Op, compare_with_model, in_new_heap, programs};
 
-fn take(
+fn apply(
     tx: &mut Transaction<'_>,
     vec: HeapVec<u32>,
     model: &mut Vec<u32>,
-    &[what, at, value, _]: &Step,
+    &[kind, at, value, _]: &Op,
 ) -> Result<()> {
     // One beyond the end now and then.
     let (index, value) = (at as usize % (model.len() + 1), value as u32);
-    match what % 23 {
+    match kind % 23 {
         0..6 => {
             assert_eq!(vec.push(tx, value)?, model.len() as u64);
             model.push(value);
         }
         6..9 => assert_eq!(vec.pop(tx)?, model.pop()),
         9..11 => {
-            let place = model.get_mut(index);
-            assert_eq!(vec.set(tx, index as u64, value)?, place.is_some());
-            place.into_iter().for_each(|place| *place = value);
+            let slot = model.get_mut(index);
+            assert_eq!(vec.set(tx, index as u64, value)?, slot.is_some());
+            slot.into_iter().for_each(|slot| *slot = value);
         }
         11..13 => {
             let found = vec.get_mut(tx, index as u64)?;
@@ -62,8 +62,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn a_vector_is_what_std_says(programs in programs(any::<Step>(), 40)) {
-        compare(&programs, take, |tx, vec, model| {
+    fn vec_matches_model(programs in programs(any::<Op>(), 40)) {
+        compare_with_model(&programs, apply, |tx, vec, model| {
             let values = vec.iter(tx)?.map(|value| value.copied());
             assert_eq!(values.collect::<Result<Vec<_>>>()?, *model);
             Ok(())
@@ -75,14 +75,14 @@ proptest! {
 fn elements_never_move() {
     in_new_heap(|tx| {
         let vec = HeapVec::<[u64; 3]>::create(tx)?;
-        let mut places = Vec::new();
+        let mut pointers = Vec::new();
         for index in 0..2000 {
             vec.push(tx, [index; 3])?;
-            places.push(vec.ptr(tx, index)?.expect("it was pushed"));
+            pointers.push(vec.ptr(tx, index)?.expect("it was pushed"));
         }
-        for (place, index) in places.into_iter().zip(0..) {
-            assert_eq!(tx.get(place)?, &[index; 3]);
-            assert_eq!(vec.slot(tx, index)?, Some(place));
+        for (pointer, index) in pointers.into_iter().zip(0..) {
+            assert_eq!(tx.get(pointer)?, &[index; 3]);
+            assert_eq!(vec.slot(tx, index)?, Some(pointer));
         }
         vec.destroy(tx)
     });

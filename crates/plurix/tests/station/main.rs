@@ -2,13 +2,13 @@
 
 #![allow(clippy::unwrap_used)]
 
-mod activities;
-mod durable;
-mod lives;
+mod durability;
+mod guarantees;
+mod incarnations;
 mod outbox;
-mod page_server;
 mod pipeline;
-mod promises;
+mod server_shutdown;
+mod tasks;
 mod transactions;
 mod waiting;
 

@@ -26,45 +26,45 @@ fn push_bytes(station: &mut Station, values: std::ops::Range<u8>) {
 /// Delivers what is there, and returns it.
 fn deliver(station: &mut Station) -> Vec<(u64, Vec<u8>)> {
     station.latest().unwrap();
-    let mut told = Vec::new();
+    let mut received = Vec::new();
     let delivery = station.deliver(NAME, |entry| {
-        told.push((entry.number, entry.content.clone()));
+        received.push((entry.number, entry.content.clone()));
         Ok(())
     });
-    assert_eq!(delivery.unwrap(), Delivery::Done(told.len() as u64));
-    told
+    assert_eq!(delivery.unwrap(), Delivery::Done(received.len() as u64));
+    received
 }
 
 #[test]
-fn what_several_stations_push_is_delivered_in_order_and_without_gaps() {
-    const EACH: u64 = 300;
+fn concurrent_pushes_are_delivered_in_order_without_gaps() {
+    const ENTRIES_PER_STATION: u64 = 300;
     let ([deliverer, pushers @ ..], _) = &mut stations::<4>();
-    let count = EACH * pushers.len() as u64;
+    let count = ENTRIES_PER_STATION * pushers.len() as u64;
     thread::scope(|scope| {
         for (index, station) in pushers.iter_mut().enumerate() {
             scope.spawn(move || {
-                for step in 0..EACH {
-                    push(station, format!("{index} {step}").as_bytes());
+                for sequence in 0..ENTRIES_PER_STATION {
+                    push(station, format!("{index} {sequence}").as_bytes());
                 }
             });
         }
-        let mut told: Vec<(u64, String)> = Vec::new();
-        while (told.len() as u64) < count {
+        let mut received: Vec<(u64, String)> = Vec::new();
+        while (received.len() as u64) < count {
             let delivery = deliverer.deliver(NAME, |entry| {
                 let content = String::from_utf8(entry.content.clone());
-                told.push((entry.number, content.unwrap()));
+                received.push((entry.number, content.unwrap()));
                 Ok(())
             });
             assert!(matches!(delivery.unwrap(), Delivery::Done(_)));
-            deliverer.wait_for_news(Duration::from_millis(1)).unwrap();
+            deliverer.wait_for_update(Duration::from_millis(1)).unwrap();
         }
-        let numbers = told.iter().map(|(number, _)| *number);
+        let numbers = received.iter().map(|(number, _)| *number);
         assert!(numbers.eq(1..=count));
         for index in 0..3 {
-            let own = told
+            let own = received
                 .iter()
                 .filter_map(|(_, content)| content.strip_prefix(&format!("{index} ")));
-            let expected = (0..EACH).map(|step| step.to_string());
+            let expected = (0..ENTRIES_PER_STATION).map(|sequence| sequence.to_string());
             assert!(own.eq(expected), "in the order in which it was pushed");
         }
     });
@@ -74,18 +74,18 @@ fn what_several_stations_push_is_delivered_in_order_and_without_gaps() {
 }
 
 #[test]
-fn pushing_and_delivering_meet_in_the_allocator_alone_and_that_once_a_batch() {
+fn push_and_delivery_rarely_conflict() {
     const BATCH: u64 = 100;
     let ([pusher, deliverer], _) = &mut stations();
-    let mut left = BATCH;
+    let mut remaining = BATCH;
     for _ in 0..BATCH {
         push(pusher, b"before");
     }
     deliverer.latest().unwrap();
     // For each entry that is taken another one is pushed, behind the batch.
     let delivery = deliverer.deliver(NAME, |_| {
-        if left > 0 {
-            left -= 1;
+        if remaining > 0 {
+            remaining -= 1;
             push(pusher, b"meanwhile");
         }
         Ok(())
@@ -96,7 +96,7 @@ fn pushing_and_delivering_meet_in_the_allocator_alone_and_that_once_a_batch() {
 }
 
 #[test]
-fn an_aborted_push_leaves_no_number_behind() {
+fn aborted_push_consumes_no_number() {
     let ([station], _) = &mut stations();
     assert_eq!(push(station, b"one"), 1);
     let aborted = station.transaction(|tx| {
@@ -109,12 +109,15 @@ fn an_aborted_push_leaves_no_number_behind() {
         Ok((outbox.push(b"two")?, outbox.push(b"three")?))
     });
     assert_eq!(two.unwrap(), (2, 3));
-    let told: Vec<Vec<u8>> = deliver(station).into_iter().map(|(_, told)| told).collect();
-    assert_eq!(told, [&b"one"[..], b"two", b"three"]);
+    let received: Vec<Vec<u8>> = deliver(station)
+        .into_iter()
+        .map(|(_, received)| received)
+        .collect();
+    assert_eq!(received, [&b"one"[..], b"two", b"three"]);
 }
 
 #[test]
-fn what_a_sink_does_not_take_stays() {
+fn entries_rejected_by_the_sink_stay_queued() {
     let ([station], _) = &mut stations();
     push_bytes(station, 0..5);
     let failed = station.deliver(NAME, |entry| match entry.number {
@@ -126,26 +129,26 @@ fn what_a_sink_does_not_take_stays() {
         matches!(error.kind(), ErrorKind::NotDelivered { number: 3, .. }),
         "{error}"
     );
-    let told = deliver(station);
-    assert!(told.iter().map(|(number, _)| *number).eq([3, 4, 5]));
+    let received = deliver(station);
+    assert!(received.iter().map(|(number, _)| *number).eq([3, 4, 5]));
     assert!(deliver(station).is_empty());
 }
 
 #[test]
-fn a_station_that_dies_between_taking_and_removing_leaves_the_entries_to_the_next() {
+fn entries_are_redelivered_after_a_crash_before_removal() {
     let ([station], cluster) = &mut stations();
     push_bytes(station, 0..3);
     // A panic of the sink unwinds through the delivery, as if the process had ended there.
     let mut first = Station::join(cluster.address(), Options::default()).unwrap();
-    let died = thread::spawn(move || {
+    let handle = thread::spawn(move || {
         first.deliver(NAME, |entry| {
             assert!(entry.number < 3, "dies with two taken");
             Ok(())
         })
     });
-    assert!(died.join().is_err());
-    let told = deliver(station);
-    assert!(told.iter().map(|(number, _)| *number).eq([1, 2, 3]));
+    assert!(handle.join().is_err());
+    let received = deliver(station);
+    assert!(received.iter().map(|(number, _)| *number).eq([1, 2, 3]));
 }
 
 #[test]
@@ -167,7 +170,7 @@ fn one_station_delivers_at_a_time() {
 }
 
 #[test]
-fn an_outbox_that_nobody_made_is_empty() {
+fn missing_outbox_is_treated_as_empty() {
     let ([station], _) = &mut stations();
     assert!(deliver(station).is_empty());
     station.release_outbox(NAME).unwrap();
@@ -178,11 +181,11 @@ fn an_outbox_that_nobody_made_is_empty() {
     let error = station
         .transaction(|tx| tx.outbox("word")?.push(b"x"))
         .unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::LayoutDiffers { .. }));
+    assert!(matches!(error.kind(), ErrorKind::LayoutMismatch { .. }));
 }
 
 #[test]
-fn a_journal_of_another_heap_takes_nothing() {
+fn journal_of_another_heap_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("journal");
     let mut journal = Journal::open(&path).unwrap();
@@ -193,14 +196,19 @@ fn a_journal_of_another_heap_takes_nothing() {
     };
     assert_eq!(deliver(2).unwrap(), Delivery::Done(2));
     let error = deliver(1).unwrap_err();
-    let ErrorKind::ForeignSink { newest, pushed, .. } = error.kind() else {
+    let ErrorKind::SinkMismatch {
+        last_number: newest,
+        pushed,
+        ..
+    } = error.kind()
+    else {
         panic!("{error}")
     };
     assert_eq!((*newest, *pushed), (2, 1));
 }
 
 #[test]
-fn what_was_delivered_takes_no_room() {
+fn delivered_entries_are_freed() {
     let ([station], _) = &mut stations();
     let mut round = || {
         for length in 0..100 {
@@ -217,39 +225,48 @@ fn what_was_delivered_takes_no_room() {
 
 /// Takes so many entries more, and remembers the last one if it is a good sink.
 #[derive(Default)]
-struct Limited {
-    left: usize,
-    remembers: bool,
-    newest: u64,
-    taken: Vec<(u64, Vec<u8>)>,
+struct LimitedSink {
+    remaining: usize,
+    tracks_last_number: bool,
+    last_number: u64,
+    accepted: Vec<(u64, Vec<u8>)>,
 }
 
-impl Sink for Limited {
-    fn newest(&self) -> u64 {
-        if self.remembers { self.newest } else { 0 }
+impl Sink for LimitedSink {
+    fn last_number(&self) -> u64 {
+        if self.tracks_last_number {
+            self.last_number
+        } else {
+            0
+        }
     }
 
-    fn take(&mut self, entry: &Entry) -> io::Result<()> {
-        let left = self.left.checked_sub(1);
-        self.left = left.ok_or_else(|| io::Error::other("full"))?;
-        self.newest = entry.number;
-        self.taken.push((entry.number, entry.content.clone()));
+    fn accept(&mut self, entry: &Entry) -> io::Result<()> {
+        let remaining = self.remaining.checked_sub(1);
+        self.remaining = remaining.ok_or_else(|| io::Error::other("full"))?;
+        self.last_number = entry.number;
+        self.accepted.push((entry.number, entry.content.clone()));
         Ok(())
     }
 }
 
 #[test]
-fn a_sink_is_not_given_what_it_remembers() {
+fn delivery_skips_entries_that_the_sink_already_has() {
     let ([station], _) = &mut stations();
     push_bytes(station, 0..5);
-    let mut sink = Limited {
-        left: 5,
-        remembers: true,
-        newest: 2,
-        ..Limited::default()
+    let mut sink = LimitedSink {
+        remaining: 5,
+        tracks_last_number: true,
+        last_number: 2,
+        ..LimitedSink::default()
     };
     station.deliver_to(NAME, &mut sink).unwrap();
-    assert!(sink.taken.iter().map(|(number, _)| *number).eq([3, 4, 5]));
+    assert!(
+        sink.accepted
+            .iter()
+            .map(|(number, _)| *number)
+            .eq([3, 4, 5])
+    );
     assert!(deliver(station).is_empty());
 }
 
@@ -257,16 +274,16 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn whatever_happens_entries_come_in_order_and_once(
-        remembers: bool,
+    fn random_events_preserve_ordered_exactly_once_delivery(
+        tracks_last_number: bool,
         events in prop::collection::vec((0..10, 0..6usize), 1..40),
     ) {
         let ([station, deliverer], cluster) = &mut stations();
         let content = |number: u64| vec![number as u8; (number * number * 97 % 9_000) as usize];
         let (mut pushed, mut delivered) = (0, 0);
-        let mut sink = Limited { remembers, ..Limited::default() };
-        for (what, count) in events {
-            match what {
+        let mut sink = LimitedSink { tracks_last_number, ..LimitedSink::default() };
+        for (kind, count) in events {
+            match kind {
                 0..4 => {
                     let new = pushed + 1..=pushed + count as u64;
                     let numbers = run(station, |tx| {
@@ -285,19 +302,19 @@ proptest! {
                     prop_assert!(aborted.is_err());
                 }
                 5..9 => {
-                    (sink.left, sink.taken) = (count, Vec::new());
+                    (sink.remaining, sink.accepted) = (count, Vec::new());
                     let delivery = loop {
                         deliverer.latest().unwrap();
                         match deliverer.deliver_to(NAME, &mut sink) {
                             // The one before has gone, but not for all.
                             Ok(Delivery::Claimed) => {}
-                            ended => break ended,
+                            result => break result,
                         }
                     };
                     let end = pushed.min(delivered + count as u64);
                     prop_assert_eq!(delivery.is_ok(), end == pushed);
                     let expected = (delivered + 1..=end).map(|number| (number, content(number)));
-                    prop_assert!(sink.taken.iter().cloned().eq(expected));
+                    prop_assert!(sink.accepted.iter().cloned().eq(expected));
                     delivered = end;
                 }
                 _ => {

@@ -9,7 +9,7 @@ use plurix::{Cluster, ErrorKind, Result, Station, Transaction};
 use super::{stations, word};
 
 const ACCOUNTS: u64 = 16;
-const EACH: u64 = 1000;
+const TRANSACTIONS_PER_STATION: u64 = 1000;
 
 fn balances(tx: &Transaction<'_>) -> Result<Vec<u64>> {
     let accounts = (0..ACCOUNTS).map(word);
@@ -17,7 +17,7 @@ fn balances(tx: &Transaction<'_>) -> Result<Vec<u64>> {
 }
 
 /// One of the accounts.
-fn random(state: &mut u64) -> u64 {
+fn random_account(state: &mut u64) -> u64 {
     *state = state
         .wrapping_mul(6364136223846793005)
         .wrapping_add(1442695040888963407);
@@ -25,7 +25,7 @@ fn random(state: &mut u64) -> u64 {
 }
 
 #[test]
-fn each_runs_on_the_changes_of_those_before_it() -> Result<()> {
+fn each_transaction_sees_writes_of_its_predecessors() -> Result<()> {
     let ([station], _) = &mut stations();
     let counter = station.transaction(|tx| tx.alloc(0u64))?;
     let commits: Vec<_> = (0..500)
@@ -48,20 +48,20 @@ fn each_runs_on_the_changes_of_those_before_it() -> Result<()> {
 #[test]
 fn increments_of_several_stations_all_count() -> Result<()> {
     let mut cluster = Cluster::local(3)?;
-    let happened = Arc::new(AtomicU64::new(0));
+    let committed = Arc::new(AtomicU64::new(0));
     thread::scope(|scope| {
         for (seed, station) in cluster.stations().iter_mut().enumerate() {
-            let happened = &happened;
+            let committed = &committed;
             scope.spawn(move || {
                 let mut state = seed as u64;
                 station.latest().unwrap();
-                for _ in 0..EACH {
-                    let slot = word(random(&mut state));
-                    let happened = Arc::clone(happened);
+                for _ in 0..TRANSACTIONS_PER_STATION {
+                    let slot = word(random_account(&mut state));
+                    let committed = Arc::clone(committed);
                     let _ = station.submit(move |tx| {
-                        let happened = Arc::clone(&happened);
+                        let committed = Arc::clone(&committed);
                         tx.on_commit(move || {
-                            happened.fetch_add(1, Ordering::Relaxed);
+                            committed.fetch_add(1, Ordering::Relaxed);
                         });
                         *tx.get_mut(slot)? += 1;
                         Ok(())
@@ -76,38 +76,42 @@ fn increments_of_several_stations_all_count() -> Result<()> {
         tx.latest()?;
         Ok(balances(tx)?.iter().sum::<u64>())
     })?;
-    assert_eq!(sum, 3 * EACH);
-    assert_eq!(happened.load(Ordering::Relaxed), 3 * EACH);
+    assert_eq!(sum, 3 * TRANSACTIONS_PER_STATION);
+    assert_eq!(
+        committed.load(Ordering::Relaxed),
+        3 * TRANSACTIONS_PER_STATION
+    );
     Ok(())
 }
 
 /// Money moves between accounts, and every attempt, also one that comes to nothing, looks whether some
 /// is missing: it must see the heap as it was at one moment.
 #[test]
-fn no_attempt_sees_what_never_was() -> Result<()> {
+fn every_attempt_sees_a_consistent_snapshot() -> Result<()> {
     let mut cluster = Cluster::local(3)?;
-    let rich = |tx: &mut Transaction<'_>| (0..ACCOUNTS).try_for_each(|at| tx.set(word(at), 100));
-    cluster.stations()[0].transaction(rich)?;
+    let initialize =
+        |tx: &mut Transaction<'_>| (0..ACCOUNTS).try_for_each(|at| tx.set(word(at), 100));
+    cluster.stations()[0].transaction(initialize)?;
     thread::scope(|scope| {
         for (seed, station) in cluster.stations().iter_mut().enumerate() {
             scope.spawn(move || {
                 let mut state = 77 + seed as u64;
                 station.latest().unwrap();
-                for round in 0..EACH {
-                    let (from, to) = (random(&mut state), random(&mut state));
+                for round in 0..TRANSACTIONS_PER_STATION {
+                    let (from, to) = (random_account(&mut state), random_account(&mut state));
                     let _ = station.submit(move |tx| {
                         let all = balances(tx)?;
                         let sum: u64 = all.iter().sum();
                         assert_eq!(sum, 100 * ACCOUNTS, "an attempt saw half a transfer");
-                        let (given, before) = (all[from as usize].min(3), all[to as usize]);
+                        let (amount, before) = (all[from as usize].min(3), all[to as usize]);
                         if from == to || round % 5 == 0 {
                             return Ok(());
                         }
                         match round % 7 {
-                            0 => tx.set(word(to), before + given)?,
-                            _ => *tx.get_mut(word(to))? += given,
+                            0 => tx.set(word(to), before + amount)?,
+                            _ => *tx.get_mut(word(to))? += amount,
                         }
-                        *tx.get_mut(word(from))? -= given;
+                        *tx.get_mut(word(from))? -= amount;
                         Ok(())
                     });
                 }
@@ -119,14 +123,14 @@ fn no_attempt_sees_what_never_was() -> Result<()> {
 }
 
 #[test]
-fn an_error_ends_one_and_not_those_behind_it() -> Result<()> {
+fn error_does_not_affect_later_transactions() -> Result<()> {
     let ([station], _) = &mut stations();
     let counter = station.transaction(|tx| tx.alloc(0u64))?;
-    let add = move |station: &mut Station, most: u64| {
+    let add = move |station: &mut Station, limit: u64| {
         station.submit(move |tx| {
             let counter = tx.get_mut(counter)?;
             *counter += 1;
-            if *counter > most {
+            if *counter > limit {
                 return Err(tx.abort("enough"));
             }
             Ok(())
@@ -140,14 +144,14 @@ fn an_error_ends_one_and_not_those_behind_it() -> Result<()> {
     assert_eq!(station.transaction(|tx| tx.get(counter).copied())?, 2);
 
     drop(add(station, 0));
-    let unheard = station.flush().unwrap_err();
-    assert!(unheard.to_string().contains("enough"), "{unheard}");
+    let unobserved = station.flush().unwrap_err();
+    assert!(unobserved.to_string().contains("enough"), "{unobserved}");
     station.flush()?;
     Ok(())
 }
 
 #[test]
-fn what_must_be_alone_is_alone() -> Result<()> {
+fn latest_durable_and_waiting_transactions_can_be_submitted() -> Result<()> {
     let ([station, other], _) = &mut stations();
     let (first, second) = station.transaction(|tx| Ok((tx.alloc(0u64)?, tx.alloc(0u64)?)))?;
     let _ = station.submit(move |tx| tx.set(first, 1));
@@ -182,7 +186,7 @@ fn what_must_be_alone_is_alone() -> Result<()> {
 }
 
 #[test]
-fn a_panic_in_a_closure_ends_that_one_alone() -> Result<()> {
+fn panic_affects_only_its_own_transaction() -> Result<()> {
     let ([station], _) = &mut stations();
     let counter = station.transaction(|tx| tx.alloc(0u64))?;
     let before = station.submit(move |tx| tx.set(counter, 1));
@@ -201,7 +205,7 @@ fn a_panic_in_a_closure_ends_that_one_alone() -> Result<()> {
 }
 
 #[test]
-fn a_handle_of_another_station_is_told_so() -> Result<()> {
+fn waiting_on_another_stations_handle_does_not_hang() -> Result<()> {
     let ([one, other], _) = &mut stations();
     let commit = one.submit(|tx| tx.alloc(1u64));
     let error = commit.wait(other);

@@ -7,7 +7,7 @@ use plurix::{Cluster, ErrorKind, Options, Station};
 use super::{run, stations, word};
 
 #[test]
-fn what_one_station_commits_another_reads() {
+fn commit_is_visible_to_other_stations() {
     let ([first, second], _) = &mut stations();
     run(first, |tx| tx.set(word(0), 7));
     run(first, |tx| {
@@ -21,10 +21,10 @@ fn what_one_station_commits_another_reads() {
 }
 
 #[test]
-fn stations_with_and_without_shared_memory_work_together() {
+fn shm_and_socket_transports_interoperate() {
     let mut cluster = Cluster::local(1).unwrap();
     let mut options = Options::default();
-    options.shared_memory = false;
+    options.shm_transport = false;
     let mut remote = Station::join(cluster.address(), options).unwrap();
     let (mut writer, mut reader) = (&mut cluster.stations()[0], &mut remote);
     // More than a ring or a socket takes at a time.
@@ -62,7 +62,7 @@ fn increments_by_many_stations_are_all_counted() {
 }
 
 #[test]
-fn an_aborted_transaction_has_not_happened() {
+fn aborted_transaction_has_no_effect() {
     let ([station], _) = &mut stations();
     let error = station
         .transaction(|tx| {
@@ -88,7 +88,7 @@ fn a_read_only_transaction_fetches_once_and_commits_nothing() {
 }
 
 #[test]
-fn an_attempt_knows_its_snapshot_and_the_id_it_commits_under() {
+fn attempt_exposes_its_snapshot_and_commit_id() {
     let ([station], _) = &mut stations();
     let mut seen = Vec::new();
     for writes in [true, false, true] {

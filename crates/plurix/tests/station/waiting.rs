@@ -33,7 +33,7 @@ fn numbers_pass_through_slots_without_a_loss_on_every_transport() {
     const NUMBERS: u64 = 2_000;
     let ([first, middle], cluster) = &mut stations();
     let mut options = Options::default();
-    options.shared_memory = false;
+    options.shm_transport = false;
     let mut last = Station::join(cluster.address(), options).unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| (1..=NUMBERS).for_each(|number| put(first, 0, number)));
@@ -50,7 +50,7 @@ fn numbers_pass_through_slots_without_a_loss_on_every_transport() {
 }
 
 #[test]
-fn many_wait_for_one_and_each_number_is_taken_once() {
+fn competing_consumers_take_each_number_once() {
     const NUMBERS: u64 = 300;
     let ([producer, consumers @ ..], _) = &mut stations::<4>();
     let sum = AtomicU64::new(0);
@@ -73,7 +73,7 @@ fn many_wait_for_one_and_each_number_is_taken_once() {
 }
 
 #[test]
-fn what_an_attempt_returned_is_gone_before_the_wait() {
+fn attempt_result_is_dropped_before_waiting() {
     let ([waiter, writer], _) = &mut stations();
     let (lock, attempts) = (Mutex::new(()), AtomicU64::new(0));
     std::thread::scope(|scope| {
@@ -97,7 +97,7 @@ fn what_an_attempt_returned_is_gone_before_the_wait() {
 }
 
 #[test]
-fn other_lines_wake_nobody() {
+fn writes_to_other_cache_lines_do_not_wake_a_waiter() {
     let ([waiter, writer], _) = &mut stations();
     std::thread::scope(|scope| {
         let waits = scope.spawn(|| {
@@ -114,20 +114,20 @@ fn other_lines_wake_nobody() {
 }
 
 #[test]
-fn a_wait_with_a_limit_is_told_that_it_is_over_and_then_refused() {
+fn timed_wait_retries_once_with_timeout_flag_then_fails() {
     let ([station], _) = &mut stations();
-    let limit = Duration::from_millis(20);
-    let mut told = Vec::new();
+    let timeout = Duration::from_millis(20);
+    let mut timed_out = Vec::new();
     let result = station.transaction(|tx| {
         tx.get(word(0))?;
-        told.push(tx.has_timed_out());
-        Err::<(), _>(tx.wait_for_change_for(limit))
+        timed_out.push(tx.has_timed_out());
+        Err::<(), _>(tx.wait_for_change_for(timeout))
     });
     assert!(matches!(
         result.unwrap_err().kind(),
-        ErrorKind::TimedOut { seconds } if *seconds >= limit.as_secs_f64()
+        ErrorKind::TimedOut { seconds } if *seconds >= timeout.as_secs_f64()
     ));
-    assert_eq!(told, [false, true]);
+    assert_eq!(timed_out, [false, true]);
     let next = station.transaction(|tx| Ok(tx.has_timed_out()));
     assert!(!next.unwrap(), "it was another transaction's limit");
 }
@@ -141,8 +141,8 @@ fn a_wait_has_no_effects() {
         Err::<(), _>(tx.wait_for_change_for(Duration::ZERO))
     });
     assert!(result.is_err());
-    let left = station.transaction(|tx| tx.get(word(0)).copied());
-    assert_eq!(left.unwrap(), 0);
+    let value = station.transaction(|tx| tx.get(word(0)).copied());
+    assert_eq!(value.unwrap(), 0);
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn an_interrupt_ends_the_wait() {
 }
 
 #[test]
-fn who_has_read_nothing_has_nothing_to_wait_for() {
+fn waiting_with_an_empty_read_set_fails() {
     let ([station], _) = &mut stations();
     let result = station.transaction(|tx| Err::<(), _>(tx.wait_for_change()));
     let error = result.unwrap_err();

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use plurix::net::Address;
 use plurix::team::{
-    self, Consistency, LineOptions, Program, Region, RegionOptions, Setup, TeamError, TeamOptions,
-    Turn, Worker,
+    self, CheckpointPolicy, Consistency, Phase, Program, Region, RegionOptions, Setup, TeamError,
+    TeamOptions, Worker,
 };
 use plurix::{
     CheckpointStrategy, Cluster, ClusterOptions, Error, ErrorKind, Options, Result, Station,
@@ -44,13 +44,13 @@ impl Program for Count {
         Ok([own, setup.region_with(1, &shared)?])
     }
 
-    fn phase(&self, worker: &mut Worker<'_>, data: &Self::Data, phase: u64) -> Result<Turn<u64>> {
+    fn phase(&self, worker: &mut Worker<'_>, data: &Self::Data, phase: u64) -> Result<Phase<u64>> {
         let ([own, shared], at) = (*data, worker.index() * 512);
         if self.fails_at == Some(phase) {
             return Err(worker.abort("interrupted"));
         }
         if phase >= self.phases {
-            return Ok(Turn::Done(worker.read(own, at..at + 1)?[0]));
+            return Ok(Phase::Done(worker.read(own, at..at + 1)?[0]));
         }
         worker.fetch_add(1, 1)?;
         worker.atomically(0, |worker| {
@@ -58,14 +58,15 @@ impl Program for Count {
             Ok(())
         })?;
         worker.write(own, at..at + 1)?[0] += 1;
-        Ok(Turn::Next)
+        Ok(Phase::Continue)
     }
 }
 
 /// A team that takes a checkpoint after every phase.
 fn checkpointed(name: &str, stations: u16) -> TeamOptions {
     let mut team = TeamOptions::new(name).stations(stations);
-    team.lines = Some(LineOptions::every(Duration::ZERO).strategy(CheckpointStrategy::Blocking));
+    team.checkpoints =
+        Some(CheckpointPolicy::every(Duration::ZERO).strategy(CheckpointStrategy::Blocking));
     team
 }
 
@@ -95,7 +96,10 @@ fn an_unfinished_run_is_resumed_only_with_the_same_fingerprint() {
     // The first station is still alive, but has given up its rank.
     let mut second = cluster.join().unwrap();
     let error = second.run_team(&team(2), &Count::to(2)).unwrap_err();
-    assert!(matches!(team_error(error), TeamError::Changed(_)));
+    assert!(matches!(
+        team_error(error),
+        TeamError::FingerprintMismatch(_)
+    ));
     let report = second.run_team(&team(8), &Count::to(8)).unwrap();
     assert_eq!((report.first_phase, report.outputs), (5, vec![8]));
 }
@@ -192,9 +196,9 @@ fn finished_teams_run_again_and_free_all_their_memory() {
 fn the_same_stations_run_a_team_many_times_in_a_row() {
     let cluster = Cluster::local(0).unwrap();
     let mut team = TeamOptions::new("loop").stations(2);
-    team.lines = Some(LineOptions::every(Duration::ZERO));
+    team.checkpoints = Some(CheckpointPolicy::every(Duration::ZERO));
     let address = cluster.address();
-    crate::each(&team, || {
+    crate::on_each_station(&team, || {
         let mut station = Station::join(address, Options::default()).unwrap();
         for phases in (1..4).cycle().take(20) {
             let report = station.run_team(&team, &Count::to(phases)).unwrap();
@@ -227,7 +231,10 @@ fn a_retained_team_stays_until_it_is_removed() {
     team.retain = true;
     let run = || run_all(cluster.address(), &team, &Count::to(1)).remove(0);
     run().unwrap();
-    assert!(matches!(team_error(run().unwrap_err()), TeamError::Over));
+    assert!(matches!(
+        team_error(run().unwrap_err()),
+        TeamError::Finished
+    ));
     assert!(team::remove(&mut cluster.join().unwrap(), "retained").unwrap());
     run().unwrap();
 }
@@ -243,9 +250,9 @@ impl Program for Gated {
         Ok(0)
     }
 
-    fn phase(&self, worker: &mut Worker<'_>, _: &u64, _: u64) -> Result<Turn<()>> {
+    fn phase(&self, worker: &mut Worker<'_>, _: &u64, _: u64) -> Result<Phase<()>> {
         if self.0.fetch_max(1, Ordering::SeqCst) > 0 {
-            return Ok(Turn::Done(()));
+            return Ok(Phase::Done(()));
         }
         while self.0.load(Ordering::SeqCst) < 2 {
             std::thread::sleep(Duration::from_millis(1));
@@ -267,7 +274,7 @@ fn a_replacement_waits_for_the_rank_of_its_predecessor() {
         }
         let replacement = scope.spawn(|| run(&team));
         let mut impatient = team.clone();
-        impatient.patience = Duration::from_millis(100);
+        impatient.join_timeout = Duration::from_millis(100);
         let refused = run(&impatient);
         let removed = team::remove(&mut cluster.join().unwrap(), "gated");
         program.0.store(2, Ordering::SeqCst);

@@ -5,11 +5,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use plurix::team::{
-    self, Consistency, Program, Region, Setup, TeamError, TeamOptions, Turn, Worker,
+    self, Consistency, Phase, Program, Region, Setup, TeamError, TeamOptions, Worker,
 };
 use plurix::{Cluster, ErrorKind, Options, Result};
 
-use super::{each, outputs, run_all};
+use super::{on_each_station, outputs, run_all};
 
 fn transactional(name: &str, stations: u16, workers: u16) -> TeamOptions {
     let name = format!("{name}-{stations}-{workers}");
@@ -18,24 +18,24 @@ fn transactional(name: &str, stations: u16, workers: u16) -> TeamOptions {
     options
 }
 
-pub(super) fn why(error: &plurix::Error) -> &TeamError {
+pub(super) fn team_error(error: &plurix::Error) -> &TeamError {
     match error.kind() {
-        ErrorKind::Team(why) => why,
+        ErrorKind::Team(cause) => cause,
         other => panic!("{other}"),
     }
 }
 
 /// Workers that do everything with each other that they can, and die now and then.
-struct Busy {
+struct AllPrimitives {
     phases: u64,
     /// How often a phase may still end by a panic, and its station with it.
-    deaths: AtomicU64,
+    crashes_left: AtomicU64,
 }
 
 /// Numbers of the workers, all in one line; and what they add to in steps.
 type Numbers = [Region<u64>; 2];
 
-impl Program for Busy {
+impl Program for AllPrimitives {
     type Data = Numbers;
     type Output = [u64; 4];
 
@@ -48,18 +48,18 @@ impl Program for Busy {
         worker: &mut Worker<'_>,
         [numbers, sum]: &Numbers,
         phase: u64,
-    ) -> Result<Turn<[u64; 4]>> {
-        let (own, count) = (worker.index(), worker.count());
+    ) -> Result<Phase<[u64; 4]>> {
+        let (index, count) = (worker.index(), worker.count());
         if phase == self.phases {
             let total = worker.read(*sum, 0..1)?[0];
             let numbers = worker.read(*numbers, 0..8)?.iter().sum();
-            let drawn = worker.fetch_add(7, 0)?;
-            let most = worker.reduce(drawn, u64::max)?;
-            return Ok(Turn::Done([total, numbers, most, phase]));
+            let counter = worker.fetch_add(7, 0)?;
+            let max = worker.reduce(counter, u64::max)?;
+            return Ok(Phase::Done([total, numbers, max, phase]));
         }
-        let everybody = worker.gather([own as u64, phase])?;
+        let gathered = worker.gather([index as u64, phase])?;
         assert!(
-            everybody
+            gathered
                 .iter()
                 .copied()
                 .eq((0..count as u64).map(|it| [it, phase]))
@@ -74,62 +74,62 @@ impl Program for Busy {
             seen > phase * count as u64,
             "all had stepped in the phase before"
         );
-        worker.raise(own as u32, phase + 1)?;
-        worker.wait_raised(((own + 1) % count) as u32, phase + 1)?;
-        let one_less = |left: u64| left.checked_sub(1);
-        let is_last = |left| own == count - 1 && phase % 3 == 1 && left;
-        if is_last(self.deaths.load(Ordering::Relaxed) > 0) {
+        worker.set_flag(index as u32, phase + 1)?;
+        worker.wait_flag(((index + 1) % count) as u32, phase + 1)?;
+        let decrement = |remaining: u64| remaining.checked_sub(1);
+        let should_crash = |any_left| index == count - 1 && phase % 3 == 1 && any_left;
+        if should_crash(self.crashes_left.load(Ordering::Relaxed) > 0) {
             let relaxed = Ordering::Relaxed;
-            let _ = self.deaths.fetch_update(relaxed, relaxed, one_less);
+            let _ = self.crashes_left.fetch_update(relaxed, relaxed, decrement);
             panic!("this station dies in phase {phase}");
         }
         // They share a line, which only one of those who have read it can change.
-        worker.write(*numbers, own..own + 1)?[0] += phase;
-        Ok(Turn::Next)
+        worker.write(*numbers, index..index + 1)?[0] += phase;
+        Ok(Phase::Continue)
     }
 }
 
 #[test]
-fn what_workers_do_with_each_other_happens_once() {
+fn sync_operations_take_effect_once_despite_restarts() {
     let cluster = Cluster::local(0).unwrap();
     for (stations, workers) in [(1, 1), (1, 3), (2, 1), (3, 2)] {
-        let program = Busy {
+        let program = AllPrimitives {
             phases: 12,
-            deaths: AtomicU64::new(0),
+            crashes_left: AtomicU64::new(0),
         };
         let options = transactional("busy", stations, workers);
-        let ran = run_all(cluster.address(), &options, &program);
-        let ran: Vec<_> = ran.into_iter().map(Result::unwrap).collect();
+        let results = run_all(cluster.address(), &options, &program);
+        let results: Vec<_> = results.into_iter().map(Result::unwrap).collect();
         let all = u64::from(stations * workers);
         let expected = [all * 12, all * 66, all * 12, 12];
-        for report in &ran {
+        for report in &results {
             assert!(
                 report.outputs.iter().all(|found| *found == expected),
                 "{report:?}"
             );
             assert_eq!(report.restarts, 0);
         }
-        let again: u64 = ran.iter().map(|report| report.counts.restarts).sum();
+        let restarts: u64 = results.iter().map(|report| report.counts.restarts).sum();
         assert!(
-            again > 0 || all == 1,
+            restarts > 0 || all == 1,
             "those who share a line got in each other's way"
         );
     }
 }
 
 #[test]
-fn what_was_done_for_each_region_is_told() {
+fn per_region_statistics_are_reported() {
     let cluster = Cluster::local(0).unwrap();
     let mut options = transactional("told", 2, 1);
     options.retain = true;
-    let program = Busy {
+    let program = AllPrimitives {
         phases: 6,
-        deaths: AtomicU64::new(0),
+        crashes_left: AtomicU64::new(0),
     };
     outputs(cluster.address(), &options, &program);
     let mut observer = cluster.join().unwrap();
-    let told = observer.transaction(|tx| team::statistics(tx, &options.name));
-    let regions = told.unwrap().unwrap().regions;
+    let statistics = observer.transaction(|tx| team::statistics(tx, &options.name));
+    let regions = statistics.unwrap().unwrap().regions;
     assert_eq!(regions.len(), 2);
     for region in regions {
         assert_eq!(region.consistency, Consistency::Transactional);
@@ -144,56 +144,56 @@ fn what_was_done_for_each_region_is_told() {
 }
 
 #[test]
-fn a_station_that_dies_takes_nobody_back() {
+fn station_failure_does_not_roll_back_survivors() {
     let cluster = Cluster::local(0).unwrap();
-    let program = Busy {
+    let program = AllPrimitives {
         phases: 12,
-        deaths: AtomicU64::new(3),
+        crashes_left: AtomicU64::new(3),
     };
     let options = transactional("mortal", 2, 2);
-    let (lives, address) = (AtomicU64::new(0), cluster.address().clone());
-    let ran = each(&options, || {
+    let (incarnations, address) = (AtomicU64::new(0), cluster.address().clone());
+    let results = on_each_station(&options, || {
         loop {
-            lives.fetch_add(1, Ordering::Relaxed);
-            let life =
+            incarnations.fetch_add(1, Ordering::Relaxed);
+            let run_station =
                 AssertUnwindSafe(|| team::run(&address, Options::default(), &options, &program));
-            match catch_unwind(life) {
-                Ok(Err(error)) if matches!(why(&error), TeamError::Full(_)) => {}
-                Ok(ended) => return ended.unwrap(),
+            match catch_unwind(run_station) {
+                Ok(Err(error)) if matches!(team_error(&error), TeamError::Full(_)) => {}
+                Ok(result) => return result.unwrap(),
                 Err(_) => {}
             }
         }
     });
-    assert!(lives.into_inner() >= 5);
-    for report in ran {
+    assert!(incarnations.into_inner() >= 5);
+    for report in results {
         assert_eq!(report.outputs, [[48, 264, 48, 12]; 2]);
         assert_eq!(report.restarts, 0);
     }
 }
 
 #[test]
-fn the_living_take_the_place_of_the_dead() {
+fn survivors_take_over_workers_of_a_failed_station() {
     let cluster = Cluster::local(0).unwrap();
-    let program = Busy {
+    let program = AllPrimitives {
         phases: 12,
-        deaths: AtomicU64::new(1),
+        crashes_left: AtomicU64::new(1),
     };
     let mut options = transactional("bereaved", 2, 2);
-    options.spread = true;
+    options.shrink_on_failure = true;
     let address = cluster.address().clone();
-    let live = || team::run(&address, Options::default(), &options, &program);
-    let mut ran = each(&options, || catch_unwind(AssertUnwindSafe(live)));
-    ran.sort_by_key(Result::is_err);
-    let [Ok(Ok(survivor)), Err(_)] = &ran[..] else {
-        panic!("one was to die: {ran:?}");
+    let run_station = || team::run(&address, Options::default(), &options, &program);
+    let mut results = on_each_station(&options, || catch_unwind(AssertUnwindSafe(run_station)));
+    results.sort_by_key(Result::is_err);
+    let [Ok(Ok(survivor)), Err(_)] = &results[..] else {
+        panic!("one was to die: {results:?}");
     };
     assert_eq!(survivor.outputs, [[48, 264, 48, 12]; 4]);
 }
 
 /// What is refused, each in a phase of its own.
-struct Refused;
+struct UnsupportedOperations;
 
-impl Program for Refused {
+impl Program for UnsupportedOperations {
     type Data = Region<u64>;
     type Output = ();
 
@@ -201,32 +201,41 @@ impl Program for Refused {
         setup.region(100)
     }
 
-    fn phase(&self, worker: &mut Worker<'_>, region: &Region<u64>, phase: u64) -> Result<Turn<()>> {
-        use TeamError::{NoCells, NotInTransactions, WithinStep, WritesBefore};
-        let refused = |error: plurix::Error, is: fn(&TeamError) -> bool| {
-            assert!(is(why(&error)), "{error}");
+    fn phase(
+        &self,
+        worker: &mut Worker<'_>,
+        region: &Region<u64>,
+        phase: u64,
+    ) -> Result<Phase<()>> {
+        use TeamError::{
+            CellsUnsupported, SyncAfterWrite, SyncInAtomicSection, UnsupportedInTransactions,
+        };
+        let assert_rejected = |error: plurix::Error, is_expected: fn(&TeamError) -> bool| {
+            assert!(is_expected(team_error(&error)), "{error}");
         };
         match phase {
             0 => {
                 worker.write_from(*region, 7, &[1, 2])?;
-                refused(worker.barrier().unwrap_err(), |it| {
-                    matches!(it, WritesBefore)
+                assert_rejected(worker.barrier().unwrap_err(), |it| {
+                    matches!(it, SyncAfterWrite)
                 });
-                let step = worker.atomically(0, |_| Ok(()));
-                refused(step.unwrap_err(), |it| matches!(it, WritesBefore));
+                let section = worker.atomically(0, |_| Ok(()));
+                assert_rejected(section.unwrap_err(), |it| matches!(it, SyncAfterWrite));
             }
             1 => {
                 let lock = worker.lock(0).map(drop);
-                refused(lock.unwrap_err(), |it| matches!(it, NotInTransactions(_)));
+                assert_rejected(lock.unwrap_err(), |it| {
+                    matches!(it, UnsupportedInTransactions(_))
+                });
                 let cell = worker.cell(*region, 0).map(drop);
-                refused(cell.unwrap_err(), |it| matches!(it, NoCells(_)));
+                assert_rejected(cell.unwrap_err(), |it| matches!(it, CellsUnsupported(_)));
                 let publish = worker.publish(*region, 0..1);
-                refused(publish.unwrap_err(), |it| {
-                    matches!(it, NotInTransactions(_))
+                assert_rejected(publish.unwrap_err(), |it| {
+                    matches!(it, UnsupportedInTransactions(_))
                 });
                 worker.atomically(0, |worker| {
                     let counted = worker.fetch_add(0, 1);
-                    refused(counted.unwrap_err(), |it| matches!(it, WithinStep));
+                    assert_rejected(counted.unwrap_err(), |it| matches!(it, SyncInAtomicSection));
                     Ok(())
                 })?;
             }
@@ -235,23 +244,27 @@ impl Program for Refused {
                 let mut copy = [0; 3];
                 worker.read_into(*region, 7, &mut copy)?;
                 assert_eq!(copy, [1, 2, 0]);
-                return Ok(Turn::Done(()));
+                return Ok(Phase::Done(()));
             }
         }
-        Ok(Turn::Next)
+        Ok(Phase::Continue)
     }
 }
 
 #[test]
-fn what_a_phase_cannot_take_back_is_refused() {
+fn operations_that_cannot_be_undone_are_rejected() {
     let cluster = Cluster::local(0).unwrap();
-    outputs(cluster.address(), &transactional("refused", 1, 1), &Refused);
+    outputs(
+        cluster.address(),
+        &transactional("refused", 1, 1),
+        &UnsupportedOperations,
+    );
 }
 
 /// Numbers of which each phase changes all bytes: more than a commit can hold.
-struct Long;
+struct LargeWrite;
 
-impl Long {
+impl LargeWrite {
     const LEN: usize = 5_500_000;
 
     fn next(number: u64) -> u64 {
@@ -259,7 +272,7 @@ impl Long {
     }
 }
 
-impl Program for Long {
+impl Program for LargeWrite {
     type Data = Region<u64>;
     type Output = bool;
 
@@ -272,17 +285,17 @@ impl Program for Long {
         worker: &mut Worker<'_>,
         numbers: &Region<u64>,
         phase: u64,
-    ) -> Result<Turn<bool>> {
+    ) -> Result<Phase<bool>> {
         if phase < 2 {
             let mut numbers = worker.write(*numbers, 0..Self::LEN)?;
             for (at, number) in numbers.iter_mut().enumerate() {
                 *number = Self::next(*number + at as u64 * (1 - phase));
             }
-            return Ok(Turn::Next);
+            return Ok(Phase::Continue);
         }
         let numbers = worker.read(*numbers, 0..Self::LEN)?;
         let mut numbers = (0..).zip(&numbers[..]);
-        Ok(Turn::Done(
+        Ok(Phase::Done(
             numbers.all(|(at, number)| *number == Self::next(Self::next(at))),
         ))
     }
@@ -291,20 +304,23 @@ impl Program for Long {
 #[test]
 fn a_phase_may_change_more_than_one_commit_can_hold() {
     let cluster = Cluster::local(0).unwrap();
-    let found = outputs(cluster.address(), &transactional("long", 1, 1), &Long);
+    let found = outputs(cluster.address(), &transactional("long", 1, 1), &LargeWrite);
     assert_eq!(found, [true]);
 }
 
 #[test]
-fn who_waits_for_a_station_that_never_comes_is_told() {
+fn missing_station_causes_join_timeout() {
     let cluster = Cluster::local(0).unwrap();
     let mut options = transactional("lonely", 2, 1);
-    options.patience = std::time::Duration::from_millis(100);
-    let program = Busy {
+    options.join_timeout = std::time::Duration::from_millis(100);
+    let program = AllPrimitives {
         phases: 1,
-        deaths: AtomicU64::new(0),
+        crashes_left: AtomicU64::new(0),
     };
-    let ran = team::run(cluster.address(), Options::default(), &options, &program);
-    let error = ran.unwrap_err();
-    assert!(matches!(why(&error), TeamError::Absent(_)), "{error}");
+    let result = team::run(cluster.address(), Options::default(), &options, &program);
+    let error = result.unwrap_err();
+    assert!(
+        matches!(team_error(&error), TeamError::JoinTimeout(_)),
+        "{error}"
+    );
 }

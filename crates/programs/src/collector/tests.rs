@@ -7,7 +7,7 @@ use super::*;
 use crate::record::Page;
 use crate::submit::create;
 use crate::{
-    Ending, Entry, GLOBALS, ProgramError, Stream, UNIT_BYTES, find, finish, list, register,
+    CHUNK_BYTES, Entry, GLOBALS_BASE, JobError, JobExit, Stream, find, finish, list, register,
 };
 
 fn cluster() -> (Cluster, Address) {
@@ -18,8 +18,8 @@ fn cluster() -> (Cluster, Address) {
 
 fn submit(station: &mut Station) -> u64 {
     let mut job = Record::new_zeroed();
-    job.seats = 1;
-    (job.allocated_bytes, job.shared_bytes) = (UNIT_BYTES as u64, UNIT_BYTES as u64);
+    job.workers = 1;
+    (job.malloc_bytes, job.shared_bytes) = (CHUNK_BYTES as u64, CHUNK_BYTES as u64);
     create(
         station,
         job,
@@ -30,11 +30,11 @@ fn submit(station: &mut Station) -> u64 {
 }
 
 fn end(station: &mut Station, number: u64) {
-    let ending = Ending {
+    let ending = JobExit {
         observer: station.incarnation(),
         exit_code: 1,
         failure: Some("failed"),
-        rest: &[],
+        output_tail: &[],
     };
     assert!(finish(station, number, &ending).unwrap());
 }
@@ -43,16 +43,20 @@ fn end(station: &mut Station, number: u64) {
 fn start(station: &mut Station, number: u64, text: &[u8]) -> Ptr<[Page]> {
     let job = find(station, number).unwrap();
     let memory = job.ensure_memory(station, 0).unwrap().unwrap();
-    let page = |address: usize| memory.get((address - GLOBALS) / size_of::<Page>()).unwrap();
-    let (seat, output) = (
-        page(job.layout.seat(0).start),
+    let page = |address: usize| {
+        memory
+            .get((address - GLOBALS_BASE) / size_of::<Page>())
+            .unwrap()
+    };
+    let (slot_state, output) = (
+        page(job.layout.slot(0).start),
         page(job.layout.output(0).start),
     );
-    let entry = [&Entry::head(0, Stream::Output, text.len())[..], text].concat();
+    let entry = [&Entry::header(0, Stream::Stdout, text.len())[..], text].concat();
     let printed = Entry::encoded_bytes(text.len()) as u64;
     let written = station.transaction(|tx| {
-        assert!(*tx.get(seat)? == [0; 4096] && *tx.get(output)? == [0; 4096]);
-        tx.get_mut(seat)?[..8].copy_from_slice(&printed.to_le_bytes());
+        assert!(*tx.get(slot_state)? == [0; 4096] && *tx.get(output)? == [0; 4096]);
+        tx.get_mut(slot_state)?[..8].copy_from_slice(&printed.to_le_bytes());
         tx.get_mut(output)?[..entry.len()].copy_from_slice(&entry);
         Ok(())
     });
@@ -68,12 +72,15 @@ fn memory_is_reused_as_zeros_and_output_outlives_it() {
     for round in 0..6_u8 {
         let number = submit(station);
         addresses.push(start(station, number, &[round]).offset());
-        let mut follower = Output::of(number);
+        let mut follower = OutputReader::new(number);
         assert_eq!(follower.read(station).unwrap().len(), 1);
         end(station, number);
         collect(station).unwrap();
         assert_eq!(follower.read(station).unwrap(), []);
-        assert_eq!(Output::of(number).read(station).unwrap()[0].bytes, [round]);
+        assert_eq!(
+            OutputReader::new(number).read(station).unwrap()[0].bytes,
+            [round]
+        );
     }
     assert!((1..6).any(|round| addresses[..round].contains(&addresses[round])));
     station.check_heap().unwrap();
@@ -122,8 +129,8 @@ fn the_oldest_jobs_expire_and_the_heap_stops_growing() {
     assert_eq!(usage[0], usage[1]);
     assert_eq!(list(station).unwrap().len(), RETAINED_JOBS + 1);
     assert!(find(station, running).is_ok() && find(station, 22).is_ok());
-    assert!(matches!(find(station, 21), Err(ProgramError::Expired(21))));
-    assert!(matches!(find(station, 5000), Err(ProgramError::Unknown(_))));
+    assert!(matches!(find(station, 21), Err(JobError::Expired(21))));
+    assert!(matches!(find(station, 5000), Err(JobError::Unknown(_))));
 }
 
 #[test]

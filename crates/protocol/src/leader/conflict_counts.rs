@@ -8,9 +8,13 @@
 //!
 //! It costs a commit one store, and work only where somebody is refused.
 
-use plurix_wire::message::PageLines;
-use plurix_wire::message::insight::{Conflicts, LINE_STATIONS_MAX, LineConflicts, LineStation};
-use plurix_wire::{CommitNumber, LINE_BYTES, LineNumber, PageNumber, Section, StationId, WriteSet};
+use plurix_wire::message::PageCacheLines;
+use plurix_wire::message::introspection::{
+    CONFLICT_STATIONS_MAX, CacheLineConflicts, Conflicts, StationConflicts,
+};
+use plurix_wire::{
+    CACHE_LINE_BYTES, CacheLineNumber, CommitNumber, PageNumber, Section, StationId, WriteSet,
+};
 use rustc_hash::FxHashMap;
 
 use super::Leader;
@@ -18,20 +22,20 @@ use super::pages::Slot;
 use crate::Time;
 
 /// Lines counted at a time.
-const LINES_MAX: usize = 256;
+const TRACKED_LINES_MAX: usize = 256;
 /// Lines counted for one refusal.
-const LINES_PER_REFUSAL_MAX: usize = 8;
+const LINES_PER_CONFLICT_MAX: usize = 8;
 /// Commits whose stations are remembered; a power of two.
-const WRITERS: usize = 1024;
+const WRITER_RING_LEN: usize = 1024;
 
 /// The counts since somebody asked to begin anew.
 #[derive(Debug, Clone)]
 pub(super) struct ConflictCounts {
-    lines: Vec<LineConflicts>,
-    index: FxHashMap<LineNumber, usize>,
+    lines: Vec<CacheLineConflicts>,
+    index: FxHashMap<CacheLineNumber, usize>,
     refused: u64,
     since: Time,
-    writers: Box<[(CommitNumber, StationId); WRITERS]>,
+    writers: Box<[(CommitNumber, StationId); WRITER_RING_LEN]>,
 }
 
 impl Default for ConflictCounts {
@@ -41,42 +45,42 @@ impl Default for ConflictCounts {
             index: FxHashMap::default(),
             refused: 0,
             since: Time(0),
-            writers: Box::new([(CommitNumber(0), StationId(0)); WRITERS]),
+            writers: Box::new([(CommitNumber(0), StationId(0)); WRITER_RING_LEN]),
         }
     }
 }
 
 /// A station's part in a conflict.
 #[derive(Debug, Clone, Copy)]
-enum Part {
-    Refused,
-    Wrote,
+enum ConflictRole {
+    Loser,
+    Writer,
 }
 
 impl ConflictCounts {
     /// `station` made commit `number`.
     #[inline]
-    pub(super) fn wrote(&mut self, number: CommitNumber, station: StationId) {
-        self.writers[number.0 as usize % WRITERS] = (number, station);
+    pub(super) fn record_commit(&mut self, number: CommitNumber, station: StationId) {
+        self.writers[number.0 as usize % WRITER_RING_LEN] = (number, station);
     }
 
     fn writer(&self, number: CommitNumber) -> Option<StationId> {
-        let (known, station) = self.writers[number.0 as usize % WRITERS];
+        let (known, station) = self.writers[number.0 as usize % WRITER_RING_LEN];
         (known == number && number > CommitNumber(0)).then_some(station)
     }
 
     /// Counts a refusal for a line; its place takes that of the line counted least if there is no other.
-    fn count(&mut self, page: PageNumber, line: usize) -> &mut LineConflicts {
-        let number = LineNumber::new(page, line as u32);
+    fn count(&mut self, page: PageNumber, line: usize) -> &mut CacheLineConflicts {
+        let number = CacheLineNumber::new(page, line as u32);
         let at = match self.index.get(&number) {
             Some(at) => *at,
             None => {
-                let fresh = LineConflicts {
+                let fresh = CacheLineConflicts {
                     page,
-                    line: line as u8,
-                    ..LineConflicts::default()
+                    cache_line: line as u8,
+                    ..CacheLineConflicts::default()
                 };
-                let at = self.place(fresh);
+                let at = self.insert_or_replace(fresh);
                 self.index.insert(number, at);
                 at
             }
@@ -86,35 +90,35 @@ impl ConflictCounts {
         counted
     }
 
-    fn place(&mut self, fresh: LineConflicts) -> usize {
-        if self.lines.len() < LINES_MAX {
+    fn insert_or_replace(&mut self, fresh: CacheLineConflicts) -> usize {
+        if self.lines.len() < TRACKED_LINES_MAX {
             self.lines.push(fresh);
             return self.lines.len() - 1;
         }
-        let least = (0..LINES_MAX).min_by_key(|&at| self.lines[at].count);
+        let least = (0..TRACKED_LINES_MAX).min_by_key(|&at| self.lines[at].count);
         let at = least.expect("there are lines");
         let count = self.lines[at].count;
         let evicted = std::mem::replace(
             &mut self.lines[at],
-            LineConflicts {
+            CacheLineConflicts {
                 count,
                 error: count,
                 ..fresh
             },
         );
-        let number = LineNumber::new(evicted.page, evicted.line.into());
+        let number = CacheLineNumber::new(evicted.page, evicted.cache_line.into());
         self.index.remove(&number);
         at
     }
 
-    fn told(&self, now: Time, limit: usize) -> Conflicts {
+    fn report(&self, now: Time, limit: usize) -> Conflicts {
         let mut lines = self.lines.clone();
-        lines.sort_unstable_by_key(|line| (u64::MAX - line.count, line.page, line.line));
+        lines.sort_unstable_by_key(|line| (u64::MAX - line.count, line.page, line.cache_line));
         lines.truncate(limit);
         Conflicts {
-            refused: self.refused,
+            rejected: self.refused,
             since_ms: now.since(self.since).as_millis(),
-            lines,
+            cache_lines: lines,
         }
     }
 
@@ -128,79 +132,91 @@ impl ConflictCounts {
 
 impl Leader {
     /// Counting begins `now`.
-    pub(super) fn begin_counting(&mut self, now: Time) {
+    pub(super) fn start_conflict_counting(&mut self, now: Time) {
         self.conflict_counts.since = now;
     }
 
-    /// The member's transaction, which wanted to write `wanted`, was refused for `lines`.
-    pub(super) fn count_conflict(&mut self, slot: Slot, lines: PageLines, wanted: &WriteSet) {
+    /// The member's transaction, which wanted to write `attempted`, was refused for `lines`.
+    pub(super) fn count_conflict(
+        &mut self,
+        slot: Slot,
+        lines: PageCacheLines,
+        attempted: &WriteSet,
+    ) {
         let refused = self.members.get(slot).member.station;
-        let (page, lines) = (lines.page, lines.lines);
-        let mut sections = wanted.sections();
-        let wanted = sections.find(|section| section.page() == page);
+        let (page, lines) = (lines.page, lines.cache_lines);
+        let mut sections = attempted.sections();
+        let attempted = sections.find(|section| section.page() == page);
         self.conflict_counts.refused += 1;
-        for line in lines.lines().take(LINES_PER_REFUSAL_MAX) {
+        for line in lines.indices().take(LINES_PER_CONFLICT_MAX) {
             let last = self.pages.last_writer(page, line);
-            let written = self.history.section(last, page);
+            let written = self.versions.section(last, page);
             let written = written.map_or(0, |section| bytes_in(&section, line));
             let writer = self.conflict_counts.writer(last);
             let counted = self.conflict_counts.count(page, line);
-            let wanted = wanted.as_ref().map_or(0, |section| bytes_in(section, line));
-            note(counted, refused, Part::Refused, wanted);
+            let attempted = attempted
+                .as_ref()
+                .map_or(0, |section| bytes_in(section, line));
+            record_access(counted, refused, ConflictRole::Loser, attempted);
             if let Some(writer) = writer {
-                note(counted, writer, Part::Wrote, written);
+                record_access(counted, writer, ConflictRole::Writer, written);
             }
         }
     }
 
     /// The lines that transactions conflict about most.
     pub(super) fn conflicts(&mut self, now: Time, limit: u32, reset: bool) -> Conflicts {
-        let told = self.conflict_counts.told(now, limit as usize);
+        let report = self.conflict_counts.report(now, limit as usize);
         if reset {
             self.conflict_counts.reset(now);
         }
-        told
+        report
     }
 }
 
 /// Adds what a station did with a line.
-fn note(line: &mut LineConflicts, station: StationId, part: Part, bytes: u64) {
+fn record_access(
+    line: &mut CacheLineConflicts,
+    station: StationId,
+    role: ConflictRole,
+    bytes: u64,
+) {
     let known = line
         .stations
         .iter_mut()
         .position(|s| s.station == station.0);
     let at = match known {
         Some(at) => at,
-        None if line.stations.len() < LINE_STATIONS_MAX => {
-            line.stations.push(LineStation {
+        None if line.stations.len() < CONFLICT_STATIONS_MAX => {
+            line.stations.push(StationConflicts {
                 station: station.0,
-                ..LineStation::default()
+                ..StationConflicts::default()
             });
             line.stations.len() - 1
         }
         None => {
-            line.others = true;
+            line.has_more_stations = true;
             return;
         }
     };
     let station = &mut line.stations[at];
     station.bytes |= bytes;
-    match part {
-        Part::Refused => station.refused += 1,
-        Part::Wrote => station.wrote += 1,
+    match role {
+        ConflictRole::Loser => station.rejected += 1,
+        ConflictRole::Writer => station.caused += 1,
     }
 }
 
 /// The bytes of a line that a section changes, bit `i` for byte `i`.
 fn bytes_in(section: &Section<'_>, line: usize) -> u64 {
-    let (begin, end) = (line * LINE_BYTES, (line + 1) * LINE_BYTES);
-    section.runs().fold(0, |mask, run| {
+    let (begin, end) = (line * CACHE_LINE_BYTES, (line + 1) * CACHE_LINE_BYTES);
+    section.extents().fold(0, |mask, run| {
         let first = usize::from(run.offset).max(begin);
         let last = (usize::from(run.offset) + run.bytes.len()).min(end);
         if first >= last {
             return mask;
         }
-        mask | (u64::MAX >> (LINE_BYTES - (last - first))) << (first - begin)
+        mask | (u64::MAX >> (CACHE_LINE_BYTES - (last - first))) << (first - begin)
     })
 }
 
@@ -210,25 +226,34 @@ mod tests {
     use plurix_wire::WriteSetBuilder;
 
     #[test]
-    fn the_lines_with_most_conflicts_stay_whatever_else_is_counted() {
+    fn hottest_cache_line_survives_many_rare_conflicts() {
         let mut counts = ConflictCounts::default();
         for round in 0..4000u32 {
             counts.count(PageNumber(7), 3);
             counts.count(PageNumber(1000 + round), (round % 64) as usize);
         }
-        assert_eq!(counts.lines.len(), LINES_MAX);
-        assert_eq!(counts.index.len(), LINES_MAX);
-        let told = counts.told(Time(0), 2);
-        assert_eq!((told.lines[0].page, told.lines[0].line), (PageNumber(7), 3));
-        assert_eq!((told.lines[0].count, told.lines[0].error), (4000, 0));
-        assert!(told.lines[1].count - told.lines[1].error < 64, "{told:?}");
-        assert_eq!(told.lines.len(), 2);
+        assert_eq!(counts.lines.len(), TRACKED_LINES_MAX);
+        assert_eq!(counts.index.len(), TRACKED_LINES_MAX);
+        let report = counts.report(Time(0), 2);
+        assert_eq!(
+            (report.cache_lines[0].page, report.cache_lines[0].cache_line),
+            (PageNumber(7), 3)
+        );
+        assert_eq!(
+            (report.cache_lines[0].count, report.cache_lines[0].error),
+            (4000, 0)
+        );
+        assert!(
+            report.cache_lines[1].count - report.cache_lines[1].error < 64,
+            "{report:?}"
+        );
+        assert_eq!(report.cache_lines.len(), 2);
         counts.reset(Time(5));
-        assert_eq!(counts.told(Time(5), 9), Conflicts::default());
+        assert_eq!(counts.report(Time(5), 9), Conflicts::default());
     }
 
     #[test]
-    fn bytes_are_those_of_the_line_alone() {
+    fn byte_mask_is_limited_to_one_cache_line() {
         let mut builder = WriteSetBuilder::new();
         builder.push(PageNumber(1), 60, &[1; 8]);
         builder.push(PageNumber(1), 128, &[1; 64]);
@@ -240,17 +265,22 @@ mod tests {
     }
 
     #[test]
-    fn stations_beyond_the_bound_are_others() {
-        let mut line = LineConflicts::default();
+    fn stations_beyond_the_limit_are_reported_as_others() {
+        let mut line = CacheLineConflicts::default();
         for station in 0..20 {
-            note(&mut line, StationId(station), Part::Refused, 1 << station);
-            note(&mut line, StationId(0), Part::Wrote, 2);
+            record_access(
+                &mut line,
+                StationId(station),
+                ConflictRole::Loser,
+                1 << station,
+            );
+            record_access(&mut line, StationId(0), ConflictRole::Writer, 2);
         }
         assert_eq!(
-            (line.stations.len(), line.others),
-            (LINE_STATIONS_MAX, true)
+            (line.stations.len(), line.has_more_stations),
+            (CONFLICT_STATIONS_MAX, true)
         );
         let first = line.stations[0];
-        assert_eq!((first.refused, first.wrote, first.bytes), (1, 20, 3));
+        assert_eq!((first.rejected, first.caused, first.bytes), (1, 20, 3));
     }
 }

@@ -8,8 +8,8 @@
 //! **Invariant**: a request never changes a page that was written after [`Discard::snapshot`].
 //! A delayed or repeated request therefore cannot damage the next owner of the memory.
 
-use plurix_wire::message::recovery_line::{Discard, LineAnswer, LineRefusal};
-use plurix_wire::record::{Body, HEADER_BYTES, Record};
+use plurix_wire::message::team_checkpoint::{Discard, TeamCheckpointError, TeamCheckpointResponse};
+use plurix_wire::wal_record::{Body, HEADER_BYTES, Record};
 use plurix_wire::{CommitNumber, PAGE_BYTES, PageNumber, TeamId, WriteSet, WriteSetBuilder};
 
 use super::Leader;
@@ -22,16 +22,19 @@ const BATCH_PAGES: usize = 1024;
 
 impl Leader {
     /// Discards the next batch of the requested pages.
-    pub(super) fn discard(&mut self, now: Time, request: &Discard) -> LineAnswer {
-        let Discard { team, run, .. } = *request;
+    pub(super) fn discard(&mut self, now: Time, request: &Discard) -> TeamCheckpointResponse {
+        let Discard {
+            team, range: run, ..
+        } = *request;
         let end = u64::from(run.first.0) + u64::from(run.count);
-        if end > self.settings.heap_bytes / PAGE_BYTES as u64 || request.snapshot > self.number {
-            return LineAnswer::Refused(LineRefusal::Malformed);
+        if end > self.settings.heap_bytes / PAGE_BYTES as u64 || request.snapshot > self.last_commit
+        {
+            return TeamCheckpointResponse::Rejected(TeamCheckpointError::Malformed);
         }
         if let Some(team) = team {
             self.fence_team(team);
         }
-        let team = team.filter(|team| self.recovery_lines.number(*team) > CommitNumber(0));
+        let team = team.filter(|team| self.team_checkpoints.number(*team) > CommitNumber(0));
         let pages: Vec<_> = self.pages.in_use(run).take(BATCH_PAGES).collect();
         let mut done = match pages.get(BATCH_PAGES - 1) {
             Some(last) => last.0 - run.first.0 + 1,
@@ -42,14 +45,14 @@ impl Leader {
         // The pieces of two checkpoints must not be interleaved in the log.
         let must_retry = has_work
             && (pages.iter().any(is_newer)
-                || self.is_within_line()
+                || self.is_writing_team_checkpoint()
                 || !self.commit_discard(now, team, &pages));
         if must_retry {
             done = 0;
         }
-        LineAnswer::Discarded {
+        TeamCheckpointResponse::Discarded {
             pages: done,
-            is_settled: !must_retry && self.recovery_lines.last_discard <= self.logged,
+            is_logged: !must_retry && self.team_checkpoints.last_discard <= self.logged,
         }
     }
 
@@ -62,44 +65,45 @@ impl Leader {
         }
         let writes = writes.finish();
         let bytes = Record::commit_bytes(&writes) + 2 * HEADER_BYTES;
-        let Some(room) = self.room.checked_sub(bytes as u64) else {
+        let Some(room) = self.log_space.checked_sub(bytes as u64) else {
             return false;
         };
-        self.room = room;
+        self.log_space = room;
         if !pages.is_empty() {
-            self.append(Body::LinePages {
+            self.append(Body::TeamCheckpointChunk {
                 team: DISCARDS,
-                piece: 0,
+                chunk: 0,
                 writes,
             });
         }
-        let number = self.number.next();
-        self.number = number;
-        if self.settings.reveals_at_once() {
+        let number = self.last_commit.next();
+        self.last_commit = number;
+        if self.settings.reveals_on_append() {
             self.logged = number;
         }
         let state = team.map_or_else(Vec::new, |team| team.0.to_le_bytes().to_vec());
-        self.append(Body::RecoveryLine {
+        self.append(Body::TeamCheckpoint {
             team: DISCARDS,
-            pieces: u32::from(!pages.is_empty()),
+            chunks: u32::from(!pages.is_empty()),
             state: state.clone().into(),
         });
         for page in pages {
-            self.tell_holders(number, *page, &[0; PAGE_BYTES]);
+            self.send_page_to_holders(number, *page, &[0; PAGE_BYTES]);
             self.pages.discard(number, *page);
         }
-        self.forget_team(&state);
-        self.recovery_lines.last_discard = number;
-        self.history.push(number, &WriteSet::default(), &[]);
+        self.remove_discarded_team(&state);
+        self.team_checkpoints.last_discard = number;
+        self.versions.push(number, &WriteSet::default(), &[]);
         self.counters.commits += 1;
-        self.checkpoint_after_line(now);
+        self.maybe_checkpoint_heap(now);
         true
     }
 
     /// Forgets the checkpoint of the team that the `state` of a discard names, if any.
-    pub(super) fn forget_team(&mut self, state: &[u8]) {
+    pub(super) fn remove_discarded_team(&mut self, state: &[u8]) {
         if let Ok(team) = state.try_into() {
-            self.recovery_lines.remove(TeamId(u64::from_le_bytes(team)));
+            self.team_checkpoints
+                .remove(TeamId(u64::from_le_bytes(team)));
         }
     }
 
@@ -110,7 +114,7 @@ impl Leader {
         let is_due = self.pages.discarded >= TRIM_PAGES;
         if is_due {
             self.pages.discarded = 0;
-            *self.spare_images = super::pages::SpareImages::default();
+            *self.frame_pool = super::pages::FramePool::default();
         }
         is_due
     }

@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use plurix_wire::message::insight::StationNumbers;
+use plurix_wire::message::introspection::StationStats;
 use plurix_wire::message::{Member, StationStatus};
 use plurix_wire::{CommitNumber, Incarnation, PageBytes, PageNumber, StationId};
 use rustc_hash::{FxHashMap, FxHashSet};
@@ -21,9 +21,9 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use super::Counters;
 use super::outcomes::Outcomes;
 use super::pages::Slot;
-use super::pipeline::Seen;
-use super::stream::Stream;
-use crate::fingerprint::{Aside, Unordered};
+use super::pipeline::OwnCommits;
+use super::update_stream::UpdateStream;
+use crate::state_hash::{Unhashed, Unordered};
 use crate::{ConnectionId, Time};
 
 /// One living incarnation.
@@ -31,28 +31,28 @@ use crate::{ConnectionId, Time};
 pub(crate) struct MemberState {
     pub(crate) member: Member,
     pub(crate) link: Link,
-    pub(crate) stream: Stream,
+    pub(crate) stream: UpdateStream,
     /// Pages that have come from disk for `stream`, which may wait for more.
-    pub(crate) arrived: Aside<Vec<Arc<PageBytes>>>,
+    pub(crate) pinned_pages: Unhashed<Vec<Arc<PageBytes>>>,
     pub(crate) outcomes: Outcomes,
-    pub(crate) seen: Seen,
+    pub(crate) own_commits: OwnCommits,
     /// See [`Join::process`](plurix_wire::message::Join::process). [`Members::set_process`] changes it.
     pub(crate) process: u64,
     pub(crate) held: Unordered<FxHashSet<PageNumber>>,
     /// When it was last sent a batch.
-    pub(crate) said: Aside<Time>,
+    pub(crate) last_sent: Unhashed<Time>,
     /// It is due a batch even if there is no news.
-    pub(crate) pulse: bool,
+    pub(crate) force_batch: bool,
     /// It wants to hear when everything through this commit is durable.
     pub(crate) awaits_durable: Option<CommitNumber>,
     /// It sleeps until one of its pages changes.
-    pub(crate) watches: bool,
-    pub(crate) turn: Turn,
+    pub(crate) is_watching: bool,
+    pub(crate) priority: SendPriority,
     /// The newest commit whose changes are queued for it; compared with one while that is handed out.
-    pub(crate) reached: Aside<CommitNumber>,
-    pub(crate) counters: Aside<Counters>,
+    pub(crate) last_queued: Unhashed<CommitNumber>,
+    pub(crate) counters: Unhashed<Counters>,
     /// What it told of itself last.
-    pub(crate) numbers: Aside<Option<Box<StationNumbers>>>,
+    pub(crate) stats: Unhashed<Option<Box<StationStats>>>,
 }
 
 /// How a member can be reached.
@@ -60,17 +60,17 @@ pub(crate) struct MemberState {
 pub(crate) enum Link {
     Connected {
         connection: ConnectionId,
-        heard: Aside<Time>,
+        last_received: Unhashed<Time>,
     },
-    Lost {
-        since: Aside<Time>,
+    Disconnected {
+        since: Unhashed<Time>,
     },
 }
 
 /// Which of the leader's lists a member is on; the highest that applies. It leaves its turn when it
 /// is asked for a batch, or has none to give; a turn that is never left would silence it for ever.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub(crate) enum Turn {
+pub(crate) enum SendPriority {
     #[default]
     None,
     /// There is news that nobody waits for.
@@ -85,27 +85,27 @@ impl MemberState {
         Self {
             member,
             link,
-            stream: Stream::new(through, BTreeMap::new()),
-            arrived: Aside::default(),
+            stream: UpdateStream::new(through, BTreeMap::new()),
+            pinned_pages: Unhashed::default(),
             outcomes: Outcomes::default(),
-            seen: Seen::default(),
+            own_commits: OwnCommits::default(),
             process: 0,
             held: Unordered::default(),
-            said: Aside(now),
-            pulse: false,
+            last_sent: Unhashed(now),
+            force_batch: false,
             awaits_durable: None,
-            watches: false,
-            turn: Turn::default(),
-            reached: Aside::default(),
-            counters: Aside::default(),
-            numbers: Aside::default(),
+            is_watching: false,
+            priority: SendPriority::default(),
+            last_queued: Unhashed::default(),
+            counters: Unhashed::default(),
+            stats: Unhashed::default(),
         }
     }
 
     pub(crate) fn connection(&self) -> Option<ConnectionId> {
         match self.link {
             Link::Connected { connection, .. } => Some(connection),
-            Link::Lost { .. } => None,
+            Link::Disconnected { .. } => None,
         }
     }
 
@@ -120,7 +120,7 @@ impl MemberState {
             pages: self.held.len() as u64,
             backlog_bytes: self.stream.backlog_bytes() as u64,
             fetches: self.counters.fetches,
-            numbers: self.numbers.0.clone(),
+            stats: self.stats.0.clone(),
             ..StationStatus::default()
         }
     }
@@ -130,10 +130,10 @@ impl MemberState {
 #[derive(Debug, Clone, Default, Hash)]
 pub(crate) struct Members {
     slots: Vec<Option<MemberState>>,
-    by_incarnation: Aside<BTreeMap<Incarnation, Slot>>,
-    by_connection: Aside<FxHashMap<ConnectionId, Slot>>,
+    by_incarnation: Unhashed<BTreeMap<Incarnation, Slot>>,
+    by_connection: Unhashed<FxHashMap<ConnectionId, Slot>>,
     /// Those that have told of their process.
-    by_process: Aside<BTreeSet<(u64, Slot)>>,
+    by_process: Unhashed<BTreeSet<(u64, Slot)>>,
 }
 
 impl Members {
@@ -152,20 +152,20 @@ impl Members {
         self.by_incarnation.values().copied().collect()
     }
 
-    pub(crate) fn of_connection(&self, connection: ConnectionId) -> Option<Slot> {
+    pub(crate) fn find_by_connection(&self, connection: ConnectionId) -> Option<Slot> {
         self.by_connection.get(&connection).copied()
     }
 
-    pub(crate) fn of_incarnation(&self, incarnation: Incarnation) -> Option<Slot> {
+    pub(crate) fn find_by_incarnation(&self, incarnation: Incarnation) -> Option<Slot> {
         self.by_incarnation.get(&incarnation).copied()
     }
 
     /// The other stations of the same process.
     pub(crate) fn siblings(&self, slot: Slot) -> Vec<Slot> {
         let process = self.get(slot).process;
-        let its = self.by_process.range((process, 0)..=(process, Slot::MAX));
-        let its = its.map(|(_, other)| *other);
-        its.filter(|other| *other != slot).collect()
+        let same_process = self.by_process.range((process, 0)..=(process, Slot::MAX));
+        let same_process = same_process.map(|(_, other)| *other);
+        same_process.filter(|other| *other != slot).collect()
     }
 
     pub(crate) fn set_process(&mut self, slot: Slot, process: u64) {
@@ -176,27 +176,27 @@ impl Members {
         }
     }
 
-    pub(crate) fn of_station(&self, station: StationId) -> Option<Slot> {
+    pub(crate) fn find_by_station(&self, station: StationId) -> Option<Slot> {
         self.iter()
             .find(|(_, state)| state.member.station == station)
             .map(|(slot, _)| slot)
     }
 
-    /// The smallest station number, from `least`, that nobody has.
-    pub(crate) fn free_station(&self, least: u32) -> StationId {
+    /// The smallest station number, from `min`, that nobody has.
+    pub(crate) fn free_station(&self, min: u32) -> StationId {
         let mut taken: Vec<u32> = self
             .iter()
             .map(|(_, state)| state.member.station.0)
             .collect();
         taken.sort_unstable();
-        let mut free = least;
+        let mut free = min;
         for station in taken {
             free += u32::from(station == free);
         }
         StationId(free)
     }
 
-    pub(crate) fn is_living(&self, slot: Slot) -> bool {
+    pub(crate) fn is_occupied(&self, slot: Slot) -> bool {
         self.slots
             .get(usize::from(slot))
             .is_some_and(Option::is_some)
@@ -257,18 +257,22 @@ impl Members {
     }
 
     /// Nobody's silence so far counts.
-    pub(crate) fn excuse(&mut self, now: Time) {
+    pub(crate) fn reset_timeouts(&mut self, now: Time) {
         for state in self.slots.iter_mut().flatten() {
             match &mut state.link {
-                Link::Connected { heard: last, .. } | Link::Lost { since: last } => **last = now,
+                Link::Connected {
+                    last_received: last,
+                    ..
+                }
+                | Link::Disconnected { since: last } => **last = now,
             }
         }
     }
 
     /// The member on `connection` was heard.
-    pub(crate) fn heard(&mut self, slot: Slot, now: Time) {
-        if let Link::Connected { heard, .. } = &mut self.get_mut(slot).link {
-            **heard = now;
+    pub(crate) fn record_contact(&mut self, slot: Slot, now: Time) {
+        if let Link::Connected { last_received, .. } = &mut self.get_mut(slot).link {
+            **last_received = now;
         }
     }
 }

@@ -21,64 +21,64 @@
 //! record; batches reveal nothing above `logged`; a member is told of joins and ends in the order
 //! of the log.
 
+mod batching;
 mod checkpoint;
+mod collapsed_backlog;
 mod commit;
+mod commit_token;
 mod conflict_counts;
-mod copies;
 mod discard;
-mod durable;
-mod history;
-mod insight;
-mod keeping;
-mod line_log;
+mod durability;
+mod follower_reads;
+mod introspection;
+mod invalidate;
 mod members;
 mod outcomes;
-mod overheard;
 mod pages;
+mod parked;
 mod pipeline;
-mod recovery_line;
 mod replay;
 mod session;
-mod set_aside;
 mod settings;
-mod stale;
-mod state;
-mod stream;
-mod token;
-mod turns;
+mod snooping;
+mod state_encoding;
+mod team_checkpoint;
+mod team_checkpoint_wal;
+mod update_stream;
+mod version_store;
 mod watch;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use plurix_wire::canary::{self, Canary};
-use plurix_wire::message::{Member, SessionRefusal, Status, ToLeader, ToStation, Violation};
-use plurix_wire::record::{Body, Record, Stamp};
-use plurix_wire::servers::Servers;
+use plurix_wire::message::{Member, SessionRejection, Status, ToLeader, ToStation, Violation};
+use plurix_wire::mutant::{self, Mutant};
+use plurix_wire::server_membership::Servers;
+use plurix_wire::wal_record::{Body, Record, Stamp};
 use plurix_wire::{
     CheckpointStrategy, CommitNumber, Durability, Generation, Incarnation, PageBytes, PageNumber,
     Term,
 };
 
-use crate::fingerprint::{Aside, Unordered};
+use crate::state_hash::{Unhashed, Unordered};
 use crate::{ConnectionId, Span, Time};
-use checkpoint::Checkpointing;
+use checkpoint::CheckpointState;
 pub use checkpoint::{CheckpointSettings, CollectedPage};
+use commit_token::CommitToken;
 use conflict_counts::ConflictCounts;
-use history::History;
-use keeping::Keeping;
-use line_log::LineLog;
+use invalidate::InvalidateState;
 use members::Members;
-use overheard::Overheard;
-pub use overheard::OverheardPage;
-use pages::{PageTable, Slot, SpareImages};
-use recovery_line::RecoveryLines;
+use pages::{FramePool, PageTable, Slot};
+use parked::ParkedMessages;
 pub use replay::ReplayError;
-use set_aside::SetAside;
 pub use settings::{FROZEN_BYTES_MIN, Settings};
-pub use state::StateError;
-use stream::Sender;
-use token::Token;
+use snooping::SnoopCache;
+pub use snooping::SnoopedPage;
+pub use state_encoding::StateError;
+use team_checkpoint::TeamCheckpoints;
+use team_checkpoint_wal::TeamWalWriter;
+use update_stream::BatchContext;
+use version_store::VersionStore;
 
 /// What happens to a leader.
 #[derive(Debug)]
@@ -93,7 +93,7 @@ pub enum Event {
         /// Which.
         connection: ConnectionId,
         /// Whether that proves the end of the process behind it.
-        died: bool,
+        process_exited: bool,
     },
     /// The log is on disk through this commit, or on as many page servers as it must be.
     Logged(CommitNumber),
@@ -101,7 +101,7 @@ pub enum Event {
     /// ended, or it was known otherwise. With [`Durability::Durable`] it is not needed.
     Durable(CommitNumber),
     /// The log can surely take one record of this many bytes.
-    Room(u64),
+    LogSpace(u64),
     /// Time has passed; due whenever [`Leader::next_timeout`] says.
     Tick,
     /// The running checkpoint is on disk.
@@ -109,7 +109,7 @@ pub enum Event {
     /// The running checkpoint could not be written.
     CheckpointFailed {
         /// Why, for whoever asked for it.
-        why: String,
+        reason: String,
     },
     /// The disk has a page that was asked for by [`Command::Load`].
     Loaded {
@@ -119,13 +119,13 @@ pub enum Event {
         bytes: Arc<PageBytes>,
     },
     /// Pages have passed between stations.
-    Overheard(Vec<OverheardPage>),
+    Snooped(Vec<SnoopedPage>),
 }
 
 /// What a leader wants done, in order.
 #[derive(Debug, Clone, PartialEq, Hash)]
 pub enum Command {
-    /// Append this to the log, then report the [`Event::Room`] left.
+    /// Append this to the log, then report the [`Event::LogSpace`] left.
     Append(Record),
     /// Begin to bring on disk what has been appended, while serving everybody; report
     /// [`Event::Durable`] when it is there. Not said again before that.
@@ -134,7 +134,7 @@ pub enum Command {
     /// [`Leader::collect`]. Then report [`Event::Checkpointed`] or [`Event::CheckpointFailed`].
     BeginCheckpoint {
         /// The stamp of the last record before the cut.
-        cut: Stamp,
+        position: Stamp,
         /// What goes into the checkpoint beside the pages, for [`Leader::start_from`].
         state: Vec<u8>,
         /// How the pages are to be had.
@@ -151,12 +151,12 @@ pub enum Command {
     },
     /// Bytes of commits are lost with the station that had them, and others have seen a part of these: begin anew from the
     /// newest checkpoint. Nothing else is wanted of this leader.
-    GoBack,
+    RollBack,
     /// The commits of a station from this one on are lost with it. Nobody else has seen them, and the heap is as if they had
     /// never been.
-    Undone {
+    CommitsLost {
         /// Its life, which has ended.
-        life: Incarnation,
+        incarnation: Incarnation,
         /// The first of them.
         first: CommitNumber,
     },
@@ -177,7 +177,7 @@ pub enum Command {
         /// Which.
         connection: ConnectionId,
     },
-    /// End in order: carry out what follows from [`Leader::end`], answer on this connection, exit.
+    /// End in order: carry out what follows from [`Leader::log_shutdown`], answer on this connection, exit.
     Shutdown {
         /// Who asked.
         connection: ConnectionId,
@@ -187,13 +187,13 @@ pub enum Command {
 /// The state machine of one leadership.
 #[derive(Debug, Clone, Hash)]
 pub struct Leader {
-    settings: Aside<Settings>,
+    settings: Unhashed<Settings>,
     term: Term,
     generation: Generation,
     /// Where each generation after the first began.
-    cuts: Vec<(Generation, CommitNumber)>,
+    rollback_points: Vec<(Generation, CommitNumber)>,
     /// The newest commit.
-    number: CommitNumber,
+    last_commit: CommitNumber,
     /// The newest commit that may be revealed.
     logged: CommitNumber,
     /// The newest commit that was reported to be on disk by [`Event::Durable`].
@@ -201,44 +201,44 @@ pub struct Leader {
     /// What the sync under way covers.
     syncing: Option<CommitNumber>,
     /// Bytes of the record that the log can surely take.
-    room: u64,
-    incarnations: u32,
+    log_space: u64,
+    join_count: u32,
     /// Records of the log up to here, from the beginning of the cluster on.
-    records: Aside<u64>,
+    records: Unhashed<u64>,
     /// All page servers, if there are several.
-    servers: Aside<Servers>,
+    servers: Unhashed<Servers>,
     pages: PageTable,
-    history: History,
+    versions: VersionStore,
     /// What the commit being applied replaces; kept for its memory.
-    undo: Aside<Vec<u8>>,
+    undo: Unhashed<Vec<u8>>,
     members: Members,
-    set_aside: SetAside,
+    parked: ParkedMessages,
     commands: VecDeque<Command>,
     /// Members with something that they wait for.
     urgent: Unordered<Vec<Slot>>,
     /// Members with something that may wait until `lazy_due`.
     lazy: Unordered<Vec<Slot>>,
-    lazy_due: Option<Aside<Time>>,
+    lazy_due: Option<Unhashed<Time>>,
     /// Members that were dropped at a commit that is not logged yet: at any snapshot that may be
     /// told they still live.
     leaving: Vec<(CommitNumber, Member)>,
     /// Members whose answers wait for the log.
-    unlogged: Unordered<Vec<Slot>>,
-    checkpointing: Checkpointing,
-    recovery_lines: RecoveryLines,
+    awaiting_log: Unordered<Vec<Slot>>,
+    checkpointing: CheckpointState,
+    team_checkpoints: TeamCheckpoints,
     /// All bytes of commits up to this one were here when the leadership began.
-    whole_through: CommitNumber,
-    keeping: Keeping,
-    spare_images: Aside<SpareImages>,
-    line_log: Aside<LineLog>,
-    overheard: Overheard,
-    token: Token,
-    next_tick: Aside<Time>,
-    started: Aside<Time>,
-    counters: Aside<Counters>,
-    conflict_counts: Aside<ConflictCounts>,
+    complete_through: CommitNumber,
+    invalidation: InvalidateState,
+    frame_pool: Unhashed<FramePool>,
+    team_wal: Unhashed<TeamWalWriter>,
+    snoop_cache: SnoopCache,
+    token: CommitToken,
+    next_tick: Unhashed<Time>,
+    started: Unhashed<Time>,
+    counters: Unhashed<Counters>,
+    conflict_counts: Unhashed<ConflictCounts>,
     /// A term was begun here; until then records are replayed.
-    leads: bool,
+    is_leader: bool,
     stopping: bool,
 }
 
@@ -250,7 +250,7 @@ pub(crate) struct Counters {
     log_full: u64,
     fetches: u64,
     /// The most commits that a station had seen and the heap has not.
-    lost: u64,
+    lost_commits: u64,
 }
 
 impl Leader {
@@ -264,41 +264,41 @@ impl Leader {
         Self {
             term: Term(0),
             generation: Generation(0),
-            cuts: Vec::new(),
-            number: CommitNumber(0),
+            rollback_points: Vec::new(),
+            last_commit: CommitNumber(0),
             logged: CommitNumber(0),
             synced: CommitNumber(0),
             syncing: None,
-            room: 0,
-            incarnations: 0,
-            records: Aside::default(),
-            servers: Aside::default(),
+            log_space: 0,
+            join_count: 0,
+            records: Unhashed::default(),
+            servers: Unhashed::default(),
             pages: PageTable::new(&settings),
-            history: History::new(CommitNumber(1), settings.history_bytes_max),
-            undo: Aside::default(),
+            versions: VersionStore::new(CommitNumber(1), settings.version_store_bytes_max),
+            undo: Unhashed::default(),
             members: Members::default(),
-            set_aside: SetAside::default(),
+            parked: ParkedMessages::default(),
             commands: VecDeque::new(),
             urgent: Unordered::default(),
             lazy: Unordered::default(),
             lazy_due: None,
             leaving: Vec::new(),
-            unlogged: Unordered::default(),
-            checkpointing: Checkpointing::default(),
-            recovery_lines: RecoveryLines::default(),
-            whole_through: CommitNumber(0),
-            keeping: Keeping::default(),
-            spare_images: Aside::default(),
-            line_log: Aside::default(),
-            overheard: Overheard::default(),
-            token: Token::default(),
-            next_tick: Aside::default(),
-            started: Aside::default(),
-            counters: Aside::default(),
-            conflict_counts: Aside::default(),
-            leads: false,
+            awaiting_log: Unordered::default(),
+            checkpointing: CheckpointState::default(),
+            team_checkpoints: TeamCheckpoints::default(),
+            complete_through: CommitNumber(0),
+            invalidation: InvalidateState::default(),
+            frame_pool: Unhashed::default(),
+            team_wal: Unhashed::default(),
+            snoop_cache: SnoopCache::default(),
+            token: CommitToken::default(),
+            next_tick: Unhashed::default(),
+            started: Unhashed::default(),
+            counters: Unhashed::default(),
+            conflict_counts: Unhashed::default(),
+            is_leader: false,
             stopping: false,
-            settings: Aside(settings),
+            settings: Unhashed(settings),
         }
     }
 
@@ -306,35 +306,38 @@ impl Leader {
     pub fn handle(&mut self, now: Time, event: Event) {
         if self.token.expire(now) {
             // What waited came before this event.
-            self.pass_token(now);
+            self.advance_token(now);
         }
         match event {
-            Event::Message(connection, message) => self.hear(now, connection, message),
+            Event::Message(connection, message) => self.handle_or_park(now, connection, message),
             Event::Receiving(connection) => {
-                if let Some(slot) = self.members.of_connection(connection) {
-                    self.members.heard(slot, now);
+                if let Some(slot) = self.members.find_by_connection(connection) {
+                    self.members.record_contact(slot, now);
                 }
             }
-            Event::Closed { connection, died } => self.closed(now, connection, died),
-            Event::Logged(through) => self.logged(through),
-            Event::Durable(through) => self.durable_through(now, through),
-            Event::Room(bytes) => self.room = bytes,
+            Event::Closed {
+                connection,
+                process_exited,
+            } => self.on_closed(now, connection, process_exited),
+            Event::Logged(through) => self.on_logged(through),
+            Event::Durable(through) => self.on_durable(now, through),
+            Event::LogSpace(bytes) => self.log_space = bytes,
             Event::Tick => self.tick(now),
-            Event::Checkpointed => self.checkpointed(now),
-            Event::CheckpointFailed { why } => self.checkpoint_failed(now, &why),
-            Event::Loaded { page, bytes } => self.loaded(now, page, bytes),
-            Event::Overheard(pages) => {
-                let most = self.settings.overheard_pages_max;
+            Event::Checkpointed => self.on_checkpointed(now),
+            Event::CheckpointFailed { reason } => self.on_checkpoint_failed(now, &reason),
+            Event::Loaded { page, bytes } => self.on_loaded(now, page, bytes),
+            Event::Snooped(pages) => {
+                let limit = self.settings.snooped_pages_max;
                 let pages = pages.into_iter();
-                pages.for_each(|page| self.overheard.keep(page, most));
+                pages.for_each(|page| self.snoop_cache.insert(page, limit));
             }
         }
-        if self.keeps() {
-            self.end_losses(now);
-            self.end_gathering(now);
+        if self.is_invalidate_mode() {
+            self.finish_owner_failures(now);
+            self.poll_full_recall(now);
         }
-        self.pass_token(now);
-        self.relieve(now);
+        self.advance_token(now);
+        self.relieve_memory_pressure(now);
         self.send_recalls();
     }
 
@@ -349,7 +352,7 @@ impl Leader {
     /// from disk.
     #[must_use]
     pub fn has_commands(&self) -> bool {
-        !self.commands.is_empty() || self.pages.wants_load()
+        !self.commands.is_empty() || self.pages.has_next_load()
     }
 
     /// When [`Event::Tick`] is due, or [`flushable`](Self::flushable) should be asked again.
@@ -359,15 +362,15 @@ impl Leader {
             self.lazy_due.map(|due| *due),
             self.checkpoint_due(),
             self.token.due(),
-            self.line_log.due(),
+            self.team_wal.due(),
         ];
         due.into_iter().flatten().fold(*self.next_tick, Time::min)
     }
 
     /// The newest commit.
     #[must_use]
-    pub fn number(&self) -> CommitNumber {
-        self.number
+    pub fn last_commit(&self) -> CommitNumber {
+        self.last_commit
     }
 
     /// The generation of the heap.
@@ -404,13 +407,13 @@ impl Leader {
     /// Whether commits wait for [`Event::Logged`].
     #[must_use]
     pub fn awaits_log(&self) -> bool {
-        self.logged < self.number
+        self.logged < self.last_commit
     }
 
-    /// Loads up to `most` of the pages that a checkpoint holds before they are needed, from page `first`
+    /// Loads up to `limit` of the pages that a checkpoint holds before they are needed, from page `first`
     /// on; returns where to go on, unless all are in memory or as many as there should be.
-    pub fn preload(&mut self, first: PageNumber, most: usize) -> Option<PageNumber> {
-        self.pages.preload(first, most)
+    pub fn preload(&mut self, first: PageNumber, limit: usize) -> Option<PageNumber> {
+        self.pages.preload(first, limit)
     }
 
     /// How many pages are in memory.
@@ -422,49 +425,51 @@ impl Leader {
     /// The newest bytes of a page, which is not on disk, or `None` while it is all zero. For oracles.
     #[must_use]
     pub fn page(&self, page: PageNumber) -> Option<Arc<PageBytes>> {
-        self.pages.image(page)
+        self.pages.contents(page)
     }
 
     /// [`page`](Self::page) for any; `read` has what the newest checkpoint holds of one on disk.
     #[must_use]
-    pub fn page_from(
+    pub fn page_with(
         &self,
         page: PageNumber,
         read: impl FnOnce(PageNumber) -> Arc<PageBytes>,
     ) -> Option<Arc<PageBytes>> {
-        self.pages.image_from(page, read)
+        self.pages.contents_with(page, read)
     }
 
     /// Bytes that the history takes. For oracles.
     #[must_use]
-    pub fn history_bytes(&self) -> usize {
-        self.history.bytes()
+    pub fn version_store_bytes(&self) -> usize {
+        self.versions.bytes()
     }
 
     /// The most outcomes that are kept for one station. For oracles.
     #[must_use]
-    pub fn outcomes_kept(&self) -> usize {
-        let kept = self.members.iter().map(|(_, state)| state.outcomes.kept());
-        kept.max().unwrap_or(0)
+    pub fn max_outcome_count(&self) -> usize {
+        let counts = self.members.iter().map(|(_, state)| state.outcomes.count());
+        counts.max().unwrap_or(0)
     }
 
     /// Whether a commit was refused in this term because the log had no room.
     #[must_use]
-    pub fn has_lacked_room(&self) -> bool {
+    pub fn has_hit_log_full(&self) -> bool {
         self.counters.log_full > 0
     }
 
     /// The most commits that any station is known to have seen and the heap, since it went back, has
     /// not. Only what stations that come back say of it can be known.
     #[must_use]
-    pub fn lost(&self) -> u64 {
-        self.counters.lost
+    pub fn lost_commits(&self) -> u64 {
+        self.counters.lost_commits
     }
 
     /// Where the present generation began.
     #[must_use]
-    pub fn cut(&self) -> CommitNumber {
-        self.cuts.last().map_or(CommitNumber(0), |(_, cut)| *cut)
+    pub fn rollback_point(&self) -> CommitNumber {
+        self.rollback_points
+            .last()
+            .map_or(CommitNumber(0), |(_, point)| *point)
     }
 
     /// What this leader knows of itself and its members; the driver adds the cluster, the size
@@ -474,7 +479,7 @@ impl Leader {
         Status {
             term: self.term.0,
             generation: self.generation.0,
-            commit: self.number.0,
+            commit: self.last_commit.0,
             durable: self.durable().0,
             durability: match (self.settings.is_replicated, self.settings.durability) {
                 (false, durability) => durability.name().to_owned(),
@@ -487,8 +492,8 @@ impl Leader {
             conflicts: self.counters.conflicts,
             log_full: self.counters.log_full,
             fetches: self.counters.fetches,
-            cut: self.cuts.last().map_or(0, |(_, cut)| cut.0),
-            lost: self.counters.lost,
+            rollback_point: self.rollback_points.last().map_or(0, |(_, point)| point.0),
+            lost_commits: self.counters.lost_commits,
             cached_pages: self.pages.resident() as u64,
             uptime_ms: now.since(*self.started).as_millis(),
             stations: self
@@ -500,13 +505,13 @@ impl Leader {
         }
     }
 
-    fn sender(&self) -> Sender {
-        Sender {
+    fn batch_context(&self) -> BatchContext {
+        BatchContext {
             term: self.term,
             generation: self.generation,
             logged: self.logged,
-            durable: match canary::strikes(Canary::EarlyDurable) {
-                true => self.number,
+            durable: match mutant::triggers(Mutant::EarlyDurable) {
+                true => self.last_commit,
                 false => self.durable(),
             },
             batch_bytes: self.settings.batch_bytes,
@@ -514,31 +519,33 @@ impl Leader {
         }
     }
 
-    fn logged(&mut self, through: CommitNumber) {
+    fn on_logged(&mut self, through: CommitNumber) {
         assert!(
-            through <= self.number,
+            through <= self.last_commit,
             "the log cannot hold a commit that was not made"
         );
         self.logged = self.logged.max(through);
         self.leaving.retain(|(number, _)| *number > through);
-        for slot in std::mem::take(&mut self.unlogged.0) {
+        for slot in std::mem::take(&mut self.awaiting_log.0) {
             self.make_urgent(slot);
         }
     }
 
     fn tick(&mut self, now: Time) {
-        if now.since(*self.next_tick) > Span(self.settings.silence_max.0 / 2) {
+        if now.since(*self.next_tick) > Span(self.settings.failure_timeout.0 / 2) {
             // It is this leader that was stalled: what the members said has not been read yet.
-            self.members.excuse(now);
+            self.members.reset_timeouts(now);
         }
-        *self.next_tick = now + Span(self.settings.heartbeat.0 / 2);
-        self.expire(now);
-        self.write_line(now);
+        *self.next_tick = now + Span(self.settings.heartbeat_interval.0 / 2);
+        self.expire_sessions(now);
+        self.write_team_checkpoint(now);
         self.checkpoint_if_due(now);
         for slot in self.members.slots() {
             let state = self.members.get_mut(slot);
-            if state.connection().is_some() && now.since(*state.said) >= self.settings.heartbeat {
-                state.pulse = true;
+            if state.connection().is_some()
+                && now.since(*state.last_sent) >= self.settings.heartbeat_interval
+            {
+                state.force_batch = true;
                 self.make_urgent(slot);
             }
         }
@@ -556,17 +563,17 @@ impl Leader {
         self.commands.push_back(Command::Send(connection, message));
     }
 
-    fn refuse(&mut self, connection: ConnectionId, refusal: SessionRefusal) {
-        self.send(connection, ToStation::Refused(refusal));
+    fn refuse(&mut self, connection: ConnectionId, refusal: SessionRejection) {
+        self.send(connection, ToStation::Rejected(refusal));
         self.close(connection);
     }
 
     /// Ends the session of a member that broke the protocol; it may not resume.
     fn violation(&mut self, slot: Slot, violation: Violation) {
         let connection = self.members.get(slot).connection();
-        self.drop_member(slot);
+        self.remove_member(slot);
         if let Some(connection) = connection {
-            self.refuse(connection, SessionRefusal::Violation(violation));
+            self.refuse(connection, SessionRejection::Violation(violation));
         }
     }
 }

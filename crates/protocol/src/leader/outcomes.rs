@@ -3,26 +3,26 @@
 
 use std::collections::VecDeque;
 
-use plurix_wire::canary::{self, Canary};
-use plurix_wire::message::{Commit, CommitRefusal, PageLines, Violation};
+use plurix_wire::message::{Commit, CommitRejection, PageCacheLines, Violation};
+use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{CommitNumber, CommitSequence};
 
 /// The fate of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Outcome {
     Committed(CommitNumber),
-    Refused(CommitRefusal),
+    Refused(CommitRejection),
 }
 
 /// What to do with a request that has arrived.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum Admission {
     /// It is new: carry it out.
     New,
     /// It was carried out before: answer this again.
-    Known(Outcome),
+    Duplicate(Outcome),
     /// It changed nothing, and one that follows it has committed.
-    KnownRead,
+    DuplicateReadOnly,
 }
 
 /// The requests of one incarnation that it may still ask about.
@@ -37,7 +37,7 @@ pub(crate) struct Outcomes {
 
 /// What survives a restart of the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Committed {
+pub(crate) struct SavedOutcomes {
     pub(crate) newest: CommitSequence,
     pub(crate) acknowledged: CommitSequence,
     /// Ascending by sequence.
@@ -47,7 +47,7 @@ pub(crate) struct Committed {
 impl Outcomes {
     /// Classifies the request and forgets what `acknowledged` covers. At most `limit` outcomes are
     /// kept; a station with more in flight breaks the protocol.
-    pub(crate) fn admit(&mut self, commit: &Commit, limit: usize) -> Result<Verdict, Violation> {
+    pub(crate) fn admit(&mut self, commit: &Commit, limit: usize) -> Result<Admission, Violation> {
         let Commit {
             sequence,
             acknowledged,
@@ -57,7 +57,7 @@ impl Outcomes {
         self.acknowledge(acknowledged);
         if sequence > self.newest {
             return if self.window.len() < limit {
-                Ok(Verdict::New)
+                Ok(Admission::New)
             } else {
                 Err(Violation::TooManyInFlight)
             };
@@ -66,9 +66,9 @@ impl Outcomes {
         // nor remembered was refused. Nor do requests that changed nothing; but a newer one has
         // committed, and a station that knew of a refusal would have acknowledged that with it.
         Ok(match self.outcome(sequence) {
-            Some(outcome) => Verdict::Known(outcome),
-            None if commit.is_read_only() => Verdict::KnownRead,
-            None => Verdict::Known(refused_before()),
+            Some(outcome) => Admission::Duplicate(outcome),
+            None if commit.is_read_only() => Admission::DuplicateReadOnly,
+            None => Admission::Duplicate(forgotten_refusal()),
         })
     }
 
@@ -80,7 +80,7 @@ impl Outcomes {
     }
 
     /// Whether a request was decided before, and is asked for again.
-    pub(crate) fn is_settled(&self, sequence: CommitSequence) -> bool {
+    pub(crate) fn is_decided(&self, sequence: CommitSequence) -> bool {
         sequence <= self.newest
     }
 
@@ -97,19 +97,19 @@ impl Outcomes {
     }
 
     /// Whether a request may wait beside `waiting` others of its station.
-    pub(crate) fn has_room(&self, commit: &Commit, waiting: usize, limit: usize) -> bool {
-        let kept = self.window.iter().map(|(sequence, _)| *sequence);
-        let kept = kept.filter(|sequence| *sequence > commit.acknowledged);
-        commit.sequence <= self.newest || kept.count() + waiting < limit
+    pub(crate) fn has_capacity(&self, commit: &Commit, waiting: usize, limit: usize) -> bool {
+        let unacked = self.window.iter().map(|(sequence, _)| *sequence);
+        let unacked = unacked.filter(|sequence| *sequence > commit.acknowledged);
+        commit.sequence <= self.newest || unacked.count() + waiting < limit
     }
 
     /// How many outcomes there are.
-    pub(crate) fn kept(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.window.len()
     }
 
     /// Remembers the fate of a new request.
-    pub(crate) fn settle(&mut self, sequence: CommitSequence, outcome: Outcome) {
+    pub(crate) fn record(&mut self, sequence: CommitSequence, outcome: Outcome) {
         assert!(sequence > self.newest, "a request is settled once");
         self.newest = sequence;
         if matches!(outcome, Outcome::Committed(_)) {
@@ -126,7 +126,7 @@ impl Outcomes {
         number: CommitNumber,
     ) {
         self.acknowledge(acknowledged);
-        if canary::strikes(Canary::CommitTwice) {
+        if mutant::triggers(Mutant::CommitTwice) {
             return;
         }
         (self.newest, self.newest_committed) = (sequence, sequence);
@@ -135,7 +135,7 @@ impl Outcomes {
     }
 
     /// What a checkpoint keeps: refusals are forgotten, as they are by a replay.
-    pub(crate) fn committed(&self) -> Committed {
+    pub(crate) fn committed(&self) -> SavedOutcomes {
         let committed = self
             .window
             .iter()
@@ -143,7 +143,7 @@ impl Outcomes {
                 Outcome::Committed(number) => Some((*sequence, *number)),
                 Outcome::Refused(_) => None,
             });
-        Committed {
+        SavedOutcomes {
             newest: self.newest_committed,
             acknowledged: self.acknowledged,
             window: committed.collect(),
@@ -151,8 +151,8 @@ impl Outcomes {
     }
 
     /// The outcomes that a checkpoint kept; `None` if they contradict each other.
-    pub(crate) fn restored(committed: Committed) -> Option<Self> {
-        let Committed {
+    pub(crate) fn restore(committed: SavedOutcomes) -> Option<Self> {
+        let SavedOutcomes {
             newest,
             acknowledged,
             window,
@@ -184,8 +184,8 @@ impl Outcomes {
     }
 }
 
-fn refused_before() -> Outcome {
-    Outcome::Refused(CommitRefusal::Conflict(PageLines::default()))
+fn forgotten_refusal() -> Outcome {
+    Outcome::Refused(CommitRejection::Conflict(PageCacheLines::default()))
 }
 
 #[cfg(test)]
@@ -206,7 +206,7 @@ mod tests {
             acknowledged: sequence(acknowledged),
             snapshot: CommitNumber(0),
             follows: None,
-            kept: Vec::new(),
+            dirty: Vec::new(),
             reads: Vec::new(),
             writes: Default::default(),
         }
@@ -222,49 +222,52 @@ mod tests {
     }
 
     #[test]
-    fn a_request_sent_again_is_answered_again() {
+    fn duplicate_request_gets_the_same_outcome() {
         let mut outcomes = Outcomes::default();
-        assert_eq!(outcomes.admit(&commit(1, 0), LIMIT), Ok(Verdict::New));
+        assert_eq!(outcomes.admit(&commit(1, 0), LIMIT), Ok(Admission::New));
         let committed = Outcome::Committed(CommitNumber(9));
-        outcomes.settle(sequence(1), committed);
+        outcomes.record(sequence(1), committed);
         let again = outcomes.admit(&commit(1, 0), LIMIT);
-        assert_eq!(again, Ok(Verdict::Known(committed)));
+        assert_eq!(again, Ok(Admission::Duplicate(committed)));
     }
 
     #[test]
-    fn an_acknowledged_request_cannot_come_again() {
+    fn acknowledged_request_cannot_be_resent() {
         let mut outcomes = Outcomes::default();
         outcomes.replay(sequence(1), sequence(0), CommitNumber(4));
-        assert_eq!(outcomes.admit(&commit(2, 1), LIMIT), Ok(Verdict::New));
+        assert_eq!(outcomes.admit(&commit(2, 1), LIMIT), Ok(Admission::New));
         let again = outcomes.admit(&commit(1, 0), LIMIT);
         assert_eq!(again, Err(Violation::SequenceOutOfWindow));
     }
 
     #[test]
-    fn the_window_is_bounded() {
+    fn window_is_bounded() {
         let mut outcomes = Outcomes::default();
         for n in 1..=2 {
             outcomes.admit(&commit(n, 0), LIMIT).unwrap();
-            outcomes.settle(sequence(n), Outcome::Committed(CommitNumber(n)));
+            outcomes.record(sequence(n), Outcome::Committed(CommitNumber(n)));
         }
         let third = outcomes.admit(&commit(3, 0), LIMIT);
         assert_eq!(third, Err(Violation::TooManyInFlight));
     }
 
     #[test]
-    fn a_read_lost_in_a_restart_was_accepted_if_one_behind_it_was() {
+    fn read_only_request_is_accepted_after_restart_if_successor_committed() {
         let mut outcomes = Outcomes::default();
         outcomes.replay(sequence(3), sequence(0), CommitNumber(2));
-        assert_eq!(outcomes.admit(&read(2, 0), LIMIT), Ok(Verdict::KnownRead));
-        assert_eq!(outcomes.admit(&read(4, 0), LIMIT), Ok(Verdict::New));
+        assert_eq!(
+            outcomes.admit(&read(2, 0), LIMIT),
+            Ok(Admission::DuplicateReadOnly)
+        );
+        assert_eq!(outcomes.admit(&read(4, 0), LIMIT), Ok(Admission::New));
     }
 
     #[test]
-    fn a_refusal_lost_in_a_restart_is_a_refusal_still() {
+    fn rejected_request_stays_rejected_after_restart() {
         let mut outcomes = Outcomes::default();
         outcomes.replay(sequence(1), sequence(0), CommitNumber(1));
         outcomes.replay(sequence(3), sequence(0), CommitNumber(2));
         let lost = outcomes.admit(&commit(2, 0), LIMIT);
-        assert_eq!(lost, Ok(Verdict::Known(refused_before())));
+        assert_eq!(lost, Ok(Admission::Duplicate(forgotten_refusal())));
     }
 }

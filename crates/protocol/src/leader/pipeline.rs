@@ -7,8 +7,8 @@
 
 use std::collections::VecDeque;
 
-use plurix_wire::canary::{self, Canary};
-use plurix_wire::message::{Commit, PageLines};
+use plurix_wire::message::{Commit, PageCacheLines};
+use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{CommitNumber, CommitSequence};
 
 use super::Leader;
@@ -17,9 +17,9 @@ use super::pages::Slot;
 
 /// Own commits that the station's next request has seen, beyond its snapshot; ascending.
 #[derive(Debug, Clone, Default, Hash)]
-pub(crate) struct Seen(VecDeque<CommitNumber>);
+pub(crate) struct OwnCommits(VecDeque<CommitNumber>);
 
-impl Seen {
+impl OwnCommits {
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -29,7 +29,7 @@ impl Seen {
     }
 
     /// Snapshots have reached `through`.
-    fn forget(&mut self, through: CommitNumber) {
+    fn drop_through(&mut self, through: CommitNumber) {
         while self.0.front().is_some_and(|number| *number <= through) {
             self.0.pop_front();
         }
@@ -46,37 +46,44 @@ impl Seen {
 
 impl Leader {
     /// Whether the request may be ordered as far as those before it in its pipeline go.
-    pub(super) fn may_follow(&mut self, slot: Slot, commit: &Commit) -> bool {
+    pub(super) fn check_predecessor(&mut self, slot: Slot, commit: &Commit) -> bool {
         let member = self.members.get_mut(slot);
         match commit.follows {
             None | Some(CommitSequence(0)) => {
-                member.seen = Seen::default();
+                member.own_commits = OwnCommits::default();
                 true
             }
-            Some(before) => {
-                member.seen.forget(commit.snapshot);
-                matches!(member.outcomes.outcome(before), Some(Outcome::Committed(_)))
-                    || canary::strikes(Canary::FollowRefused)
+            Some(predecessor) => {
+                member.own_commits.drop_through(commit.snapshot);
+                matches!(
+                    member.outcomes.outcome(predecessor),
+                    Some(Outcome::Committed(_))
+                ) || mutant::triggers(Mutant::FollowRejected)
             }
         }
     }
 
     /// Whether those that follow this request see its changes as they are in the heap: nobody else
     /// has written these lines since its snapshot. Known of those that it has read.
-    pub(super) fn is_seen_by_followers(&self, slot: Slot, commit: &Commit) -> bool {
+    pub(super) fn is_visible_to_successors(&self, slot: Slot, commit: &Commit) -> bool {
         commit.follows.is_some()
-            && commit.changed().all(|PageLines { page, lines }| {
-                let seen = &self.members.get(slot).seen;
-                let unseen = self
-                    .pages
-                    .written_unseen(page, lines, commit.snapshot, seen);
-                unseen.0 == 0 || canary::strikes(Canary::SeeTooMuch)
-            })
+            && commit.written_cache_lines().all(
+                |PageCacheLines {
+                     page,
+                     cache_lines: lines,
+                 }| {
+                    let own_commits = &self.members.get(slot).own_commits;
+                    let foreign_writes =
+                        self.pages
+                            .written_by_others(page, lines, commit.snapshot, own_commits);
+                    foreign_writes.0 == 0 || mutant::triggers(Mutant::SkipPipelineValidation)
+                },
+            )
     }
 
     /// Commit `number` will have been seen by the requests that follow it.
-    pub(super) fn let_follow(&mut self, slot: Slot, number: CommitNumber) {
+    pub(super) fn record_own_commit(&mut self, slot: Slot, number: CommitNumber) {
         let limit = self.settings.outcomes_max;
-        self.members.get_mut(slot).seen.push(number, limit);
+        self.members.get_mut(slot).own_commits.push(number, limit);
     }
 }

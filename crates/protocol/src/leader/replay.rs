@@ -3,17 +3,17 @@
 use std::sync::Arc;
 
 use plurix_wire::message::Member;
-use plurix_wire::message::recovery_line::RecoveryLine;
-use plurix_wire::record::{Body, Record, Stamp};
+use plurix_wire::message::team_checkpoint::TeamCheckpoint;
+use plurix_wire::wal_record::{Body, Record, Stamp};
 use plurix_wire::{CommitNumber, Generation, PageBytes, PageNumber, TeamId, Term};
 
 use super::discard::DISCARDS;
-use super::history::History;
-use super::line_log::LineLog;
 use super::members::{Link, MemberState};
+use super::team_checkpoint_wal::TeamWalWriter;
+use super::version_store::VersionStore;
 use super::{Leader, StateError};
 use crate::Time;
-use crate::fingerprint::Aside;
+use crate::state_hash::Unhashed;
 
 /// Why a log cannot be the history of a heap, although each record is whole.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -29,7 +29,7 @@ pub enum ReplayError {
     },
     /// A record is older than one before it.
     #[error("term or generation goes back after {newest}; segments of two logs were mixed")]
-    GoesBack {
+    StampRegression {
         /// The newest commit replayed.
         newest: CommitNumber,
     },
@@ -40,13 +40,13 @@ pub enum ReplayError {
     #[error(
         "pages of recovery line {found} are missing before it; segments of two logs were mixed"
     )]
-    LinePages {
+    MissingTeamPages {
         /// The line's commit.
         found: CommitNumber,
     },
     /// The bytes of a commit were never here.
     #[error("the bytes of commit {found} stayed with the station that wrote them")]
-    Kept {
+    DataNotLogged {
         /// The commit.
         found: CommitNumber,
     },
@@ -64,7 +64,7 @@ impl Leader {
     /// # Errors
     /// [`ReplayError`] if the record cannot follow those before it; the leader is then of no use.
     pub fn replay(&mut self, record: &Record) -> Result<(), ReplayError> {
-        self.replay_from(record, |page| unreachable!("no checkpoint holds {page}"))
+        self.replay_with(record, |page| unreachable!("no checkpoint holds {page}"))
     }
 
     /// Takes the next record of the log; `read` has what the checkpoint holds of a page, for the few that
@@ -73,15 +73,15 @@ impl Leader {
     /// # Errors
     /// [`ReplayError`] if the record cannot follow those before it, and what `read` returns; the leader is
     /// then of no use.
-    pub fn replay_from<E: From<ReplayError>>(
+    pub fn replay_with<E: From<ReplayError>>(
         &mut self,
         record: &Record,
         read: impl FnMut(PageNumber) -> Result<Arc<PageBytes>, E>,
     ) -> Result<(), E> {
         let stamp = record.stamp;
-        let (newest, found) = (self.number, stamp.number);
+        let (newest, found) = (self.last_commit, stamp.number);
         if stamp.term < self.term || stamp.generation < self.generation {
-            return Err(ReplayError::GoesBack { newest }.into());
+            return Err(ReplayError::StampRegression { newest }.into());
         }
         self.term = stamp.term;
         *self.records += 1;
@@ -100,27 +100,27 @@ impl Leader {
                 {
                     return Err(ReplayError::BeyondHeap { found }.into());
                 }
-                self.number = found;
+                self.last_commit = found;
                 self.pages.replay(found, writes, read)?;
-                if let Some(slot) = self.members.of_incarnation(id.incarnation) {
+                if let Some(slot) = self.members.find_by_incarnation(id.incarnation) {
                     let outcomes = &mut self.members.get_mut(slot).outcomes;
                     outcomes.replay(id.sequence, *acknowledged, stamp.number);
                 }
             }
-            Body::Kept { .. } => return Err(ReplayError::Kept { found }.into()),
-            Body::LinePages {
+            Body::RetainedCommit { .. } => return Err(ReplayError::DataNotLogged { found }.into()),
+            Body::TeamCheckpointChunk {
                 team,
-                piece,
+                chunk,
                 writes,
-            } => self.line_log.staged.add(*team, *piece, writes),
-            Body::RecoveryLine {
+            } => self.team_wal.staged.add(*team, *chunk, writes),
+            Body::TeamCheckpoint {
                 team,
-                pieces,
+                chunks,
                 state,
-            } => self.replay_line(stamp, *team, *pieces, state)?,
+            } => self.replay_team_checkpoint(stamp, *team, *chunks, state)?,
             Body::Joined(member) => self.replay_join(*member),
             Body::Left(incarnation) => {
-                if let Some(slot) = self.members.of_incarnation(*incarnation) {
+                if let Some(slot) = self.members.find_by_incarnation(*incarnation) {
                     self.members.remove(slot);
                 }
             }
@@ -129,30 +129,30 @@ impl Leader {
                     return Err(ReplayError::Gap { newest, found }.into());
                 }
                 self.generation = stamp.generation;
-                self.cuts.push((stamp.generation, stamp.number));
+                self.rollback_points.push((stamp.generation, stamp.number));
             }
             // What a leadership has begun to write, no other one ends.
-            Body::Term => *self.line_log = LineLog::default(),
+            Body::Term => *self.team_wal = TeamWalWriter::default(),
             Body::Servers(servers) => *self.servers = servers.clone(),
-            Body::Clean => {}
+            Body::CleanShutdown => {}
         }
         Ok(())
     }
 
     /// All pages of a recovery line were read before.
-    fn replay_line(
+    fn replay_team_checkpoint(
         &mut self,
         stamp: Stamp,
         team: TeamId,
-        pieces: u32,
+        chunks: u32,
         state: &[u8],
     ) -> Result<(), ReplayError> {
-        let (newest, found) = (self.number, stamp.number);
+        let (newest, found) = (self.last_commit, stamp.number);
         if found != newest.next() || stamp.generation != self.generation {
             return Err(ReplayError::Gap { newest, found });
         }
-        let pages = self.line_log.staged.take(team, pieces);
-        for (page, bytes) in pages.ok_or(ReplayError::LinePages { found })?.each() {
+        let pages = self.team_wal.staged.take(team, chunks);
+        for (page, bytes) in pages.ok_or(ReplayError::MissingTeamPages { found })?.iter() {
             if !self.pages.contains(page) {
                 return Err(ReplayError::BeyondHeap { found });
             }
@@ -162,32 +162,36 @@ impl Leader {
                 self.pages.replace(found, page, Arc::new(bytes));
             }
         }
-        self.number = found;
+        self.last_commit = found;
         if team == DISCARDS {
-            self.forget_team(state);
+            self.remove_discarded_team(state);
             return Ok(());
         }
         let (number, state) = (found, state.to_vec());
-        self.recovery_lines
-            .insert(team, RecoveryLine { number, state });
+        self.team_checkpoints
+            .insert(team, TeamCheckpoint { number, state });
         Ok(())
     }
 
     fn replay_join(&mut self, member: Member) {
-        if self.members.of_incarnation(member.incarnation).is_some() {
+        if self
+            .members
+            .find_by_incarnation(member.incarnation)
+            .is_some()
+        {
             return;
         }
-        let link = Link::Lost {
-            since: Aside::default(),
+        let link = Link::Disconnected {
+            since: Unhashed::default(),
         };
         self.members
             .insert(MemberState::new(member, link, Time(0), CommitNumber(0)));
     }
 
-    /// What is due while another page server leads, whose log is [replayed](Self::replay_from) here record by
+    /// What is due while another page server leads, whose log is [replayed](Self::replay_with) here record by
     /// record: checkpoints. The log is folded for them, as pages are where replayed ones are.
-    pub fn follow(&mut self, now: Time) {
-        self.relieve(now);
+    pub fn follower_tick(&mut self, now: Time) {
+        self.relieve_memory_pressure(now);
         self.checkpoint_if_due(now);
     }
 
@@ -203,7 +207,8 @@ impl Leader {
         pages: impl IntoIterator<Item = PageNumber>,
     ) -> Result<(), ReplayError> {
         self.decode_state(&stamp, state)?;
-        (self.generation, self.term, self.number) = (stamp.generation, stamp.term, stamp.number);
+        (self.generation, self.term, self.last_commit) =
+            (stamp.generation, stamp.term, stamp.number);
         self.checkpointing.start(Time(0), stamp);
         if !self.pages.start_from(stamp.number, pages) {
             return Err(ReplayError::BeyondHeap {
@@ -228,26 +233,35 @@ impl Leader {
             "a generation begins once"
         );
         self.term = term;
-        self.leads = true;
-        self.logged = self.number;
-        self.whole_through = self.number;
+        self.is_leader = true;
+        self.logged = self.last_commit;
+        self.complete_through = self.last_commit;
         *self.started = now;
-        self.begin_counting(now);
+        self.start_conflict_counting(now);
         *self.next_tick = now;
         self.checkpointing.start(now, self.checkpointing.durable);
-        self.history = History::new(self.number.next(), self.settings.history_bytes_max);
-        *self.line_log = LineLog::default();
+        self.versions = VersionStore::new(
+            self.last_commit.next(),
+            self.settings.version_store_bytes_max,
+        );
+        *self.team_wal = TeamWalWriter::default();
         self.append(Body::Term);
         if let Some(generation) = new_generation {
             self.generation = generation;
-            self.cuts.push((self.generation, self.number));
+            self.rollback_points
+                .push((self.generation, self.last_commit));
             self.append(Body::Generation);
         }
         for slot in self.members.slots() {
-            self.members.relink(slot, Link::Lost { since: Aside(now) });
+            self.members.relink(
+                slot,
+                Link::Disconnected {
+                    since: Unhashed(now),
+                },
+            );
         }
         self.restart_timeouts(now);
-        self.begin_keeping(now);
+        self.ensure_first_checkpoint(now);
     }
 
     /// Restarts the failure timeout of all members. Call it before each tick while a new leader does
@@ -260,7 +274,8 @@ impl Leader {
             .settings
             .election_timeout
             .0
-            .min(self.settings.resume_max.0 / 2);
-        self.members.excuse(Time(now.0.saturating_sub(election)));
+            .min(self.settings.resume_timeout.0 / 2);
+        self.members
+            .reset_timeouts(Time(now.0.saturating_sub(election)));
     }
 }

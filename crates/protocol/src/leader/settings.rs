@@ -26,35 +26,35 @@ pub struct Settings {
     /// How the leader hears what stations of a team send each other.
     pub snooping: Snooping,
     /// Pages that are kept of what was heard.
-    pub overheard_pages_max: usize,
+    pub snooped_pages_max: usize,
     /// Most members at a time.
     pub stations_max: u32,
     /// Pages for which the last writer of each line is known.
     pub recent_pages: usize,
     /// Bytes of before- and after-images kept to serve older snapshots.
-    pub history_bytes_max: usize,
+    pub version_store_bytes_max: usize,
     /// Bytes of deltas a slow station may be behind before they collapse, and of lines copied for
     /// it then.
     pub backlog_bytes_max: usize,
     /// Bytes of served pages and answers that may wait for one station, and of what may be said on one
     /// connection while pages come from disk.
-    pub answer_bytes_max: usize,
+    pub reply_bytes_max: usize,
     /// A batch ends after the item that takes it beyond this.
     pub batch_bytes: usize,
     /// Outcomes kept for one station.
     pub outcomes_max: usize,
     /// Commits of others wait for the holder of the token at most this long.
-    pub token_max: Span,
+    pub token_lease_max: Span,
     /// Bytes of commits that may wait for it; beyond, its lease is over.
     pub token_bytes_max: usize,
     /// A station silent for longer is dropped.
-    pub silence_max: Span,
+    pub failure_timeout: Span,
     /// A station whose connection was lost, without proof that it died, may resume this long.
-    pub resume_max: Span,
+    pub resume_timeout: Span,
     /// Time that passes without a leader before this one is elected; zero for a single page server.
     pub election_timeout: Span,
     /// A member hears from the leader at least this often.
-    pub heartbeat: Span,
+    pub heartbeat_interval: Span,
     /// Changes that nobody waits for are held back this long, to be sent together.
     pub stream_delay: Span,
     /// When and how checkpoints are taken, beside those that are asked for.
@@ -67,7 +67,7 @@ pub struct Settings {
 
 impl Settings {
     /// Whether a commit may be revealed as soon as it is appended.
-    pub(super) fn reveals_at_once(&self) -> bool {
+    pub(super) fn reveals_on_append(&self) -> bool {
         self.durability == Durability::Memory && !self.is_replicated
     }
 
@@ -81,20 +81,20 @@ impl Settings {
             coherence: Coherence::Update,
             station_checkpoints: StationCheckpoints::default(),
             snooping: Snooping::Off,
-            overheard_pages_max: 1 << 16,
+            snooped_pages_max: 1 << 16,
             stations_max: 1024,
             recent_pages: 1 << 16,
-            history_bytes_max: 64 << 20,
+            version_store_bytes_max: 64 << 20,
             backlog_bytes_max: 4 << 20,
-            answer_bytes_max: 64 << 20,
+            reply_bytes_max: 64 << 20,
             batch_bytes: 64 << 10,
             outcomes_max: 64,
-            token_max: Span::from_millis(1_000),
+            token_lease_max: Span::from_millis(1_000),
             token_bytes_max: 64 << 20,
-            silence_max: Span::from_millis(2_000),
-            resume_max: Span::from_millis(2_000),
+            failure_timeout: Span::from_millis(2_000),
+            resume_timeout: Span::from_millis(2_000),
             election_timeout: Span(0),
-            heartbeat: Span::from_millis(100),
+            heartbeat_interval: Span::from_millis(100),
             stream_delay: Span::from_micros(300),
             checkpoint: None,
             resident_pages_max: usize::MAX,

@@ -11,15 +11,15 @@
 //! together, with the time of a round trip in between.
 
 use super::Leader;
-use super::members::Turn;
+use super::members::SendPriority;
 use super::pages::Slot;
 
 impl Leader {
     /// A member sleeps until something changes; what was held back for it leaves now.
     pub(super) fn watch(&mut self, slot: Slot) {
         let state = self.members.get_mut(slot);
-        state.watches = true;
-        if state.turn == Turn::Lazy {
+        state.is_watching = true;
+        if state.priority == SendPriority::Lazy {
             self.make_urgent(slot);
         }
     }

@@ -12,15 +12,15 @@
 use std::collections::BTreeSet;
 
 use noraft::Message;
-use plurix_wire::message::replication::{Place, ToServer, Vote};
-use plurix_wire::servers::Role;
+use plurix_wire::message::replication::{LogId, ToServer, Vote};
+use plurix_wire::server_membership::Role;
 use plurix_wire::{Generation, ServerId, Term};
 
-use super::{Replica, node_id, position, raft_term};
+use super::{Replica, node_id, raft_term, to_raft_position};
 use crate::{Span, Time};
 
 /// How much later the next in the list wants to lead, after a leader's process has ended.
-const TURN: Span = Span::from_millis(20);
+const ELECTION_STAGGER: Span = Span::from_millis(20);
 
 /// An attempt to lead.
 #[derive(Debug, Clone)]
@@ -28,16 +28,16 @@ pub(super) struct Campaign {
     /// The term that would begin.
     term: Term,
     /// Who would vote for this server.
-    backers: BTreeSet<ServerId>,
+    pre_votes: BTreeSet<ServerId>,
     /// Who has,
     votes: BTreeSet<ServerId>,
     /// and who has done so in doubt. These count once it is clear that there are not enough others.
-    doubtful: Vec<ServerId>,
-    release: Option<Time>,
+    recovering_votes: Vec<ServerId>,
+    grace_deadline: Option<Time>,
     /// Who has said nothing yet: it may still have relied on the old leader,
-    silent: BTreeSet<ServerId>,
+    unanswered: BTreeSet<ServerId>,
     /// and is asked again then.
-    repeat: Option<Time>,
+    retry_at: Option<Time>,
     /// The newest generation that a voter has heard of.
     generation: Generation,
 }
@@ -45,84 +45,96 @@ pub(super) struct Campaign {
 impl Campaign {
     /// When something is due for it, once this server stands.
     pub(super) fn next_timeout(&self) -> Option<Time> {
-        let repeat = self.repeat.filter(|_| !self.silent.is_empty());
-        repeat.into_iter().chain(self.release()).min()
+        let retry_at = self.retry_at.filter(|_| !self.unanswered.is_empty());
+        retry_at
+            .into_iter()
+            .chain(self.recovering_votes_due())
+            .min()
     }
 
     /// When the votes in doubt count.
-    fn release(&self) -> Option<Time> {
-        self.release.filter(|_| !self.doubtful.is_empty())
+    fn recovering_votes_due(&self) -> Option<Time> {
+        self.grace_deadline
+            .filter(|_| !self.recovering_votes.is_empty())
     }
 }
 
 impl Replica {
     /// Somebody leads, or may do so soon.
     pub(super) fn wait_for_leader(&mut self, now: Time) {
-        self.heard = now;
+        self.last_leader_contact = now;
         self.campaign = None;
-        self.offers.clear();
-        self.put_off_election(now);
+        self.candidate_positions.clear();
+        self.reset_election_timer(now);
     }
 
-    pub(super) fn put_off_election(&mut self, now: Time) {
-        let Span(silence) = self.election_timeout;
-        let place = self.place_among(None) * self.settings.heartbeat.0;
-        let doubt = u64::from(self.ballot.is_doubtful) * silence;
-        self.election = now + Span(silence + place + doubt);
+    pub(super) fn reset_election_timer(&mut self, now: Time) {
+        let Span(timeout) = self.election_timeout;
+        let stagger = self.election_rank(None) * self.settings.heartbeat_interval.0;
+        let recovery_delay = u64::from(self.hard_state.is_recovering) * timeout;
+        self.election_deadline = now + Span(timeout + stagger + recovery_delay);
     }
 
     /// How many others who count come before this server in the list.
-    fn place_among(&self, without: Option<ServerId>) -> u64 {
-        let others = self.servers.all.iter().filter(|server| {
+    fn election_rank(&self, without: Option<ServerId>) -> u64 {
+        let ahead = self.servers.all.iter().filter(|server| {
             server.role != Role::Learner && Some(server.id) != without && server.id < self.id()
         });
-        others.count() as u64
+        ahead.count() as u64
     }
 
     /// Whether there may be a leader that relies on not being replaced.
-    fn hears_leader(&self, now: Time) -> bool {
-        let hears = !self.is_leader_dead && now.since(self.heard) < self.election_timeout;
-        hears || self.may_speak(now)
+    fn may_have_live_leader(&self, now: Time) -> bool {
+        let has_recent_contact =
+            !self.has_leader_exited && now.since(self.last_leader_contact) < self.election_timeout;
+        has_recent_contact || self.has_lease(now)
     }
 
     /// The connection to a server is lost.
-    pub(super) fn parted(&mut self, now: Time, server: ServerId, died: bool) {
+    pub(super) fn on_disconnected(&mut self, now: Time, server: ServerId, process_exited: bool) {
         if let Some(peer) = self.peers.get_mut(&server) {
-            peer.is_linked = false;
+            peer.is_connected = false;
         }
         if self.leadership.is_some() {
             // A witness may have waited for it.
-            self.feed(now, false);
+            self.replicate(now, false);
         }
-        if died && self.leader == Some(server) && !self.is_leader_dead {
-            self.is_leader_dead = true;
-            let doubt = u64::from(self.ballot.is_doubtful) * self.settings.silence_max.0;
-            let turn = self.place_among(Some(server)) * TURN.0;
-            self.election = self.election.min(now + Span(turn + doubt));
+        if process_exited && self.leader == Some(server) && !self.has_leader_exited {
+            self.has_leader_exited = true;
+            let recovery_delay =
+                u64::from(self.hard_state.is_recovering) * self.settings.election_timeout.0;
+            let stagger = self.election_rank(Some(server)) * ELECTION_STAGGER.0;
+            self.election_deadline = self
+                .election_deadline
+                .min(now + Span(stagger + recovery_delay));
         }
     }
 
     /// Whether these are a majority, also after a change under way.
-    fn are_majority(&self, servers: &BTreeSet<ServerId>) -> bool {
-        self.share(servers, |found, all| 2 * found > all)
+    fn is_quorum(&self, servers: &BTreeSet<ServerId>) -> bool {
+        self.has_enough_voters(servers, |found, all| 2 * found > all)
     }
 
     /// Whether no majority is without all of these, so that they have seen whatever was answered. Of four servers,
     /// two are enough for that.
-    fn have_seen_all(&self, servers: &BTreeSet<ServerId>) -> bool {
-        self.share(servers, |found, all| 2 * found >= all)
+    fn intersects_every_quorum(&self, servers: &BTreeSet<ServerId>) -> bool {
+        self.has_enough_voters(servers, |found, all| 2 * found >= all)
     }
 
     /// Whether so many of those who count are enough, also after a change under way.
-    fn share(&self, servers: &BTreeSet<ServerId>, is_enough: fn(usize, usize) -> bool) -> bool {
+    fn has_enough_voters(
+        &self,
+        servers: &BTreeSet<ServerId>,
+        is_enough: fn(usize, usize) -> bool,
+    ) -> bool {
         let are_enough = |roles: [Role; 2]| {
-            let counts = self
+            let voters = self
                 .servers
                 .all
                 .iter()
                 .filter(|it| roles.contains(&it.role));
             let (mut all, mut found) = (0, 0);
-            counts.for_each(|it| {
+            voters.for_each(|it| {
                 all += 1;
                 found += usize::from(servers.contains(&it.id));
             });
@@ -133,164 +145,182 @@ impl Replica {
     }
 
     /// Wants to lead, if it is time.
-    pub(super) fn look_for_leader(&mut self, now: Time) {
-        self.repeat_question(now);
-        self.release_votes(now);
-        if now < self.election || self.leadership.is_some() {
+    pub(super) fn tick_election(&mut self, now: Time) {
+        self.retry_vote_requests(now);
+        self.count_recovering_votes(now);
+        if now < self.election_deadline || self.leadership.is_some() {
             return;
         }
-        self.put_off_election(now);
+        self.reset_election_timer(now);
         let own = self.servers.get(self.id());
         if self.is_witness || own.is_none_or(|own| own.role == Role::Learner) {
             return;
         }
         let campaign = Campaign {
             term: self.term().next(),
-            backers: BTreeSet::from([self.id()]),
+            pre_votes: BTreeSet::from([self.id()]),
             votes: BTreeSet::new(),
-            doubtful: Vec::new(),
-            release: None,
-            silent: BTreeSet::new(),
-            repeat: None,
+            recovering_votes: Vec::new(),
+            grace_deadline: None,
+            unanswered: BTreeSet::new(),
+            retry_at: None,
             generation: self.generation,
         };
-        let question = ToServer::Canvass {
+        let request = ToServer::PreVote {
             term: campaign.term,
-            last: self.log.end(),
+            last: self.log.last_position(),
         };
-        let is_enough = self.are_majority(&campaign.backers);
+        let is_enough = self.is_quorum(&campaign.pre_votes);
         self.campaign = Some(campaign);
         if is_enough {
-            return self.stand(now);
+            return self.become_candidate(now);
         }
-        self.ask_all(&question);
+        self.broadcast(&request);
         // Whoever still hears the leader, or has not noticed its death, gives no answer. It will soon.
-        let turn = match self.is_leader_dead {
-            true => TURN,
-            false => self.repeat_pause(),
+        let stagger = match self.has_leader_exited {
+            true => ELECTION_STAGGER,
+            false => self.retry_interval(),
         };
-        let turns = self.place_among(None) + 1;
-        self.election = self.election.min(now + Span(turns * turn.0));
+        let slots = self.election_rank(None) + 1;
+        self.election_deadline = self.election_deadline.min(now + Span(slots * stagger.0));
     }
 
     /// Whether this server has asked for votes, and those in doubt may yet count.
-    pub(super) fn stands(&self) -> bool {
+    pub(super) fn is_candidate(&self) -> bool {
         let campaign = self.campaign.as_ref();
-        campaign.is_some_and(|campaign| campaign.release.is_some())
+        campaign.is_some_and(|campaign| campaign.grace_deadline.is_some())
     }
 
-    fn others(&self) -> BTreeSet<ServerId> {
+    fn peer_ids(&self) -> BTreeSet<ServerId> {
         let all = self.servers.all.iter().map(|server| server.id);
         all.filter(|server| *server != self.id()).collect()
     }
 
-    fn ask_all(&mut self, question: &ToServer) {
-        for server in self.others() {
-            self.send(server, question.clone());
+    fn broadcast(&mut self, request: &ToServer) {
+        for server in self.peer_ids() {
+            self.send(server, request.clone());
         }
     }
 
     /// Whoever relied on the old leader a moment ago has not answered, and may do so now.
-    fn repeat_question(&mut self, now: Time) {
-        let last = self.log.end();
-        let pause = self.repeat_pause();
+    fn retry_vote_requests(&mut self, now: Time) {
+        let last = self.log.last_position();
+        let interval = self.retry_interval();
         let Some(campaign) = &mut self.campaign else {
             return;
         };
-        if campaign.repeat.is_none_or(|repeat| now < repeat) {
+        if campaign.retry_at.is_none_or(|retry_at| now < retry_at) {
             return;
         }
-        campaign.repeat = Some(now + pause);
+        campaign.retry_at = Some(now + interval);
         let term = campaign.term;
-        for server in campaign.silent.clone() {
-            self.send(server, ToServer::Candidacy { term, last });
+        for server in campaign.unanswered.clone() {
+            self.send(server, ToServer::RequestVote { term, last });
         }
     }
 
-    fn repeat_pause(&self) -> Span {
-        Span(self.settings.heartbeat.0 / 2)
+    fn retry_interval(&self) -> Span {
+        Span(self.settings.heartbeat_interval.0 / 2)
     }
 
-    pub(super) fn canvassed(&mut self, now: Time, from: ServerId, term: Term, last: Place) {
-        if self.hears_leader(now) || self.gives_in(from, last) {
+    pub(super) fn handle_pre_vote_request(
+        &mut self,
+        now: Time,
+        from: ServerId,
+        term: Term,
+        last: LogId,
+    ) {
+        if self.may_have_live_leader(now) || self.truncate_witness_log(from, last) {
             return;
         }
         if term <= self.term() {
             // Its log may be the only one with which somebody can lead, and it does not know how far the terms are.
             let vote = self.vote(false);
             self.send(from, ToServer::Vote(vote));
-        } else if last >= self.log.end() {
-            self.send(from, ToServer::Backing { term });
-        } else if !self.ballot.is_doubtful && !self.stands() {
+        } else if last >= self.log.last_position() {
+            self.send(from, ToServer::PreVoteGranted { term });
+        } else if !self.hard_state.is_recovering && !self.is_candidate() {
             // The other one cannot lead, so it is this one's turn.
-            self.election = self.election.min(now);
+            self.election_deadline = self.election_deadline.min(now);
         }
     }
 
     /// A witness votes for nobody whose log is shorter than what it has confirmed. But if all who have a log say that
     /// theirs is, a loss of power took the rest, and nobody else ever has it. Then the witness forgets it, too, and is
     /// in doubt; so a new generation begins. Returns whether it does.
-    fn gives_in(&mut self, from: ServerId, last: Place) -> bool {
+    fn truncate_witness_log(&mut self, from: ServerId, last: LogId) -> bool {
         if !self.is_witness {
             return false;
         }
-        self.offers.insert(from, last);
-        let mut others = self.servers.all.iter().filter(|server| {
-            let counts = server.role != Role::Learner;
-            counts && server.id != self.id()
+        self.candidate_positions.insert(from, last);
+        let mut voters = self.servers.all.iter().filter(|server| {
+            let is_voter = server.role != Role::Learner;
+            is_voter && server.id != self.id()
         });
-        let have_all_spoken = others.all(|server| self.offers.contains_key(&server.id));
-        let longest = self.offers.values().max().copied().unwrap_or_default();
-        if !have_all_spoken || longest >= self.log.end() {
+        let have_all_reported =
+            voters.all(|server| self.candidate_positions.contains_key(&server.id));
+        let longest = self
+            .candidate_positions
+            .values()
+            .max()
+            .copied()
+            .unwrap_or_default();
+        if !have_all_reported || longest >= self.log.last_position() {
             return false;
         }
-        let common = self.log.last_before(longest);
-        self.ballot.cut = Some(common.map_or(0, |common| common.records));
-        self.ballot.is_doubtful = true;
-        self.save();
+        let common = self.log.find_common_position(longest);
+        self.hard_state.truncate_to = Some(common.map_or(0, |common| common.index));
+        self.hard_state.is_recovering = true;
+        self.save_hard_state();
         self.restart();
         true
     }
 
-    pub(super) fn backed(&mut self, now: Time, from: ServerId, term: Term) {
+    pub(super) fn handle_pre_vote_grant(&mut self, now: Time, from: ServerId, term: Term) {
         let Some(campaign) = self.campaign.as_mut().filter(|it| it.term == term) else {
             return;
         };
-        let is_new = campaign.backers.insert(from);
-        let backers = campaign.backers.clone();
-        let stands = self.term() >= term;
-        if is_new && !stands && self.are_majority(&backers) {
-            self.stand(now);
+        let is_new = campaign.pre_votes.insert(from);
+        let pre_votes = campaign.pre_votes.clone();
+        let is_candidate = self.term() >= term;
+        if is_new && !is_candidate && self.is_quorum(&pre_votes) {
+            self.become_candidate(now);
         }
     }
 
     /// Asks for votes.
-    fn stand(&mut self, now: Time) {
+    fn become_candidate(&mut self, now: Time) {
         let id = self.id();
-        let is_doubtful = self.ballot.is_doubtful;
+        let is_recovering = self.hard_state.is_recovering;
         self.node.handle_election_timeout();
-        let (term, last) = (self.term(), self.log.end());
-        self.put_off_election(now);
-        let grace = Span(self.settings.silence_max.0 / 2);
-        let (others, pause) = (self.others(), self.repeat_pause());
+        let (term, last) = (self.term(), self.log.last_position());
+        self.reset_election_timer(now);
+        let grace = Span(self.settings.election_timeout.0 / 2);
+        let (peer_ids, interval) = (self.peer_ids(), self.retry_interval());
         if let Some(campaign) = &mut self.campaign {
             campaign.term = term;
-            campaign.release = Some(now + grace);
-            campaign.repeat = Some(now + pause);
-            campaign.silent = others;
-            campaign.votes.extend((!is_doubtful).then_some(id));
+            campaign.grace_deadline = Some(now + grace);
+            campaign.retry_at = Some(now + interval);
+            campaign.unanswered = peer_ids;
+            campaign.votes.extend((!is_recovering).then_some(id));
         }
-        self.ask_all(&ToServer::Candidacy { term, last });
+        self.broadcast(&ToServer::RequestVote { term, last });
     }
 
-    pub(super) fn asked_for_vote(&mut self, now: Time, from: ServerId, term: Term, last: Place) {
-        if self.hears_leader(now) {
+    pub(super) fn handle_vote_request(
+        &mut self,
+        now: Time,
+        from: ServerId,
+        term: Term,
+        last: LogId,
+    ) {
+        if self.may_have_live_leader(now) {
             return;
         }
         let call = Message::RequestVoteCall {
             from: node_id(from),
             term: raft_term(term),
-            last_position: position(last),
+            last_position: to_raft_position(last),
         };
         let handled = self.node.handle_message(&call);
         debug_assert!(handled.is_ok(), "only logs can contradict each other");
@@ -299,7 +329,7 @@ impl Replica {
             return;
         };
         if vote_granted {
-            self.put_off_election(now);
+            self.reset_election_timer(now);
         }
         let vote = self.vote(vote_granted);
         self.send(from, ToServer::Vote(vote));
@@ -309,23 +339,23 @@ impl Replica {
         Vote {
             term: self.term(),
             is_granted,
-            is_doubtful: self.ballot.is_doubtful,
+            is_recovering: self.hard_state.is_recovering,
             generation: self.generation,
         }
     }
 
-    pub(super) fn take_vote(&mut self, from: ServerId, vote: Vote) {
+    pub(super) fn handle_vote(&mut self, from: ServerId, vote: Vote) {
         if vote.term > self.term() {
             return self.count_vote(from, vote.term, false);
         }
         let Some(campaign) = self.campaign.as_mut().filter(|it| it.term == vote.term) else {
             return;
         };
-        campaign.silent.remove(&from);
+        campaign.unanswered.remove(&from);
         campaign.generation = campaign.generation.max(vote.generation);
-        match (vote.is_granted, vote.is_doubtful) {
+        match (vote.is_granted, vote.is_recovering) {
             (false, _) => {}
-            (true, true) => campaign.doubtful.push(from),
+            (true, true) => campaign.recovering_votes.push(from),
             (true, false) => {
                 campaign.votes.insert(from);
                 self.count_vote(from, vote.term, true);
@@ -344,13 +374,16 @@ impl Replica {
     }
 
     /// There are not enough votes without those in doubt.
-    fn release_votes(&mut self, now: Time) {
+    fn count_recovering_votes(&mut self, now: Time) {
         let Some(campaign) = &mut self.campaign else {
             return;
         };
-        if campaign.release().is_some_and(|release| release <= now) {
+        if campaign
+            .recovering_votes_due()
+            .is_some_and(|due| due <= now)
+        {
             let term = campaign.term;
-            for from in std::mem::take(&mut campaign.doubtful) {
+            for from in std::mem::take(&mut campaign.recovering_votes) {
                 self.count_vote(from, term, true);
             }
         }
@@ -358,9 +391,9 @@ impl Replica {
 
     /// The generation that must begin with this leadership, because those who elected it may all lack a commit that
     /// was answered.
-    pub(super) fn generation_due(&mut self) -> Option<Generation> {
+    pub(super) fn required_generation(&mut self) -> Option<Generation> {
         let campaign = self.campaign.take()?;
-        let is_whole = self.have_seen_all(&campaign.votes);
-        (!is_whole).then(|| campaign.generation.next())
+        let has_all_commits = self.intersects_every_quorum(&campaign.votes);
+        (!has_all_commits).then(|| campaign.generation.next())
     }
 }

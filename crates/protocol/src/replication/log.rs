@@ -3,43 +3,43 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use plurix_wire::message::replication::Place;
-use plurix_wire::record::{self, Found, Record};
+use plurix_wire::message::replication::LogId;
+use plurix_wire::wal_record::{self, Decoded, Record};
 use plurix_wire::{CommitNumber, Error};
 
 /// Records as they travel are those of a segment that no log has.
-const SEGMENT: u64 = 0;
+const WIRE_SEGMENT: u64 = 0;
 
 /// See the module's text.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Log {
     /// What stands before the oldest record that is kept.
-    base: Place,
+    base: LogId,
     /// The commit that was newest there.
-    number: CommitNumber,
+    base_commit: CommitNumber,
     records: VecDeque<Record>,
     /// What they take.
     bytes: u64,
 }
 
 impl Log {
-    pub(super) fn new(base: Place, number: CommitNumber) -> Self {
+    pub(super) fn new(base: LogId, number: CommitNumber) -> Self {
         Self {
             base,
-            number,
+            base_commit: number,
             ..Self::default()
         }
     }
 
-    pub(super) fn base(&self) -> Place {
+    pub(super) fn base(&self) -> LogId {
         self.base
     }
 
-    pub(super) fn end(&self) -> Place {
+    pub(super) fn last_position(&self) -> LogId {
         let last = self.records.back();
-        Place {
+        LogId {
             term: last.map_or(self.base.term, |record| record.stamp.term),
-            records: self.base.records + self.records.len() as u64,
+            index: self.base.index + self.records.len() as u64,
         }
     }
 
@@ -49,47 +49,51 @@ impl Log {
     }
 
     /// The place behind so many records, if that is known.
-    pub(super) fn place(&self, records: u64) -> Option<Place> {
-        let index = records.checked_sub(self.base.records)?;
+    pub(super) fn position_at(&self, records: u64) -> Option<LogId> {
+        let index = records.checked_sub(self.base.index)?;
         if index == 0 {
             return Some(self.base);
         }
         let record = self.records.get(index as usize - 1)?;
         let term = record.stamp.term;
-        Some(Place { term, records })
+        Some(LogId {
+            term,
+            index: records,
+        })
     }
 
-    pub(super) fn contains(&self, place: Place) -> bool {
-        self.place(place.records) == Some(place)
+    pub(super) fn contains(&self, position: LogId) -> bool {
+        self.position_at(position.index) == Some(position)
     }
 
     /// The last place of this log that is neither later than `place` nor of a later term: what comes behind
     /// it is not in a log that has `place`. `None` if that is no longer known.
-    pub(super) fn last_before(&self, place: Place) -> Option<Place> {
-        let is_older = |record: &Record| record.stamp.term <= place.term;
+    pub(super) fn find_common_position(&self, position: LogId) -> Option<LogId> {
+        let is_older = |record: &Record| record.stamp.term <= position.term;
         let older = self.records.partition_point(is_older) as u64;
-        let records = (self.base.records + older).min(place.records);
-        self.place(records).filter(|found| found.term <= place.term)
+        let records = (self.base.index + older).min(position.index);
+        self.position_at(records)
+            .filter(|found| found.term <= position.term)
     }
 
     /// The newest commit among the first so many records, which must be known.
-    pub(super) fn number(&self, records: u64) -> CommitNumber {
-        let index = records.saturating_sub(self.base.records);
+    pub(super) fn commit_at(&self, records: u64) -> CommitNumber {
+        let index = records.saturating_sub(self.base.index);
         let last = index
             .checked_sub(1)
             .and_then(|last| self.records.get(last as usize));
-        last.map_or(self.number, |record| record.stamp.number)
+        last.map_or(self.base_commit, |record| record.stamp.number)
     }
 
     /// The records behind `after` and up to `until`, as they travel: one at least if there are any, and no more than that
     /// beyond `bytes_max`; and the place where they end. `None` if they are not kept any more.
     pub(super) fn encode(
         &self,
-        after: Place,
-        until: Place,
+        after: LogId,
+        until: LogId,
         bytes_max: usize,
-    ) -> Option<(Bytes, Place)> {
-        let begin = after.records.checked_sub(self.base.records)? as usize;
+    ) -> Option<(Bytes, LogId)> {
+        let begin = after.index.checked_sub(self.base.index)? as usize;
         let mut encoded = Vec::new();
         let mut end = after;
         for record in self.records.range(begin.min(self.records.len())..) {
@@ -97,10 +101,10 @@ impl Log {
             if is_full || end >= until {
                 break;
             }
-            record.encode(SEGMENT, CommitNumber(0), &mut encoded);
-            end = Place {
+            record.encode(WIRE_SEGMENT, CommitNumber(0), &mut encoded);
+            end = LogId {
                 term: record.stamp.term,
-                records: end.records + 1,
+                index: end.index + 1,
             };
         }
         Some((encoded.into(), end))
@@ -108,16 +112,16 @@ impl Log {
 
     /// Forgets the oldest records that come before the first `needed` ones, until the others take no more than
     /// `bytes_max`.
-    pub(super) fn trim(&mut self, needed: u64, bytes_max: u64) {
-        while self.bytes > bytes_max && self.base.records < needed {
+    pub(super) fn compact(&mut self, needed: u64, bytes_max: u64) {
+        while self.bytes > bytes_max && self.base.index < needed {
             let Some(record) = self.records.pop_front() else {
                 return;
             };
             self.bytes -= record.encoded_bytes() as u64;
-            self.number = record.stamp.number;
-            self.base = Place {
+            self.base_commit = record.stamp.number;
+            self.base = LogId {
                 term: record.stamp.term,
-                records: self.base.records + 1,
+                index: self.base.index + 1,
             };
         }
     }
@@ -127,12 +131,12 @@ impl Log {
 pub(super) fn decode(bytes: &Bytes) -> Result<Vec<Record>, Error> {
     let (mut records, mut at) = (Vec::new(), 0);
     while at < bytes.len() {
-        match record::decode(bytes, SEGMENT, at)? {
-            Found::Record { record, next, .. } => {
+        match wal_record::decode(bytes, WIRE_SEGMENT, at)? {
+            Decoded::Record { record, next, .. } => {
                 records.push(record);
                 at = next;
             }
-            Found::End => return Err(Error::Record("there is no record")),
+            Decoded::End => return Err(Error::Record("there is no record")),
         }
     }
     Ok(records)
@@ -141,7 +145,7 @@ pub(super) fn decode(bytes: &Bytes) -> Result<Vec<Record>, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use plurix_wire::record::{Body, Stamp};
+    use plurix_wire::wal_record::{Body, Stamp};
     use plurix_wire::{Generation, Incarnation, Term};
 
     /// A log with records of these terms.
@@ -156,38 +160,46 @@ mod tests {
         log
     }
 
-    fn place(term: u64, records: u64) -> Place {
+    fn position(term: u64, records: u64) -> LogId {
         let term = Term(term);
-        Place { term, records }
-    }
-
-    #[test]
-    fn where_two_logs_part_is_found_by_terms() {
-        let log = log(&[1, 1, 2, 4, 4]);
-        assert!(log.contains(place(2, 3)) && !log.contains(place(3, 4)));
-        for (asked, found) in [
-            (place(4, 9), place(4, 5)),
-            (place(3, 4), place(2, 3)),
-            (place(1, 5), place(1, 2)),
-            (place(4, 4), place(4, 4)),
-            (place(0, 3), place(0, 0)),
-        ] {
-            assert_eq!(log.last_before(asked), Some(found), "{asked:?}");
+        LogId {
+            term,
+            index: records,
         }
     }
 
     #[test]
-    fn records_travel_and_the_oldest_are_forgotten() {
+    fn divergence_point_is_found_by_term() {
+        let log = log(&[1, 1, 2, 4, 4]);
+        assert!(log.contains(position(2, 3)) && !log.contains(position(3, 4)));
+        for (query, found) in [
+            (position(4, 9), position(4, 5)),
+            (position(3, 4), position(2, 3)),
+            (position(1, 5), position(1, 2)),
+            (position(4, 4), position(4, 4)),
+            (position(0, 3), position(0, 0)),
+        ] {
+            assert_eq!(log.find_common_position(query), Some(found), "{query:?}");
+        }
+    }
+
+    #[test]
+    fn records_round_trip_and_compaction_drops_oldest() {
         let mut log = log(&[1, 1, 2, 4, 4]);
-        let (bytes, end) = log.encode(place(1, 1), log.end(), 1).unwrap();
-        assert_eq!((decode(&bytes).unwrap().len(), end), (1, place(1, 2)));
-        let (bytes, end) = log.encode(place(1, 1), log.end(), 1 << 20).unwrap();
-        assert_eq!((decode(&bytes).unwrap().len(), end), (4, place(4, 5)));
+        let (bytes, end) = log.encode(position(1, 1), log.last_position(), 1).unwrap();
+        assert_eq!((decode(&bytes).unwrap().len(), end), (1, position(1, 2)));
+        let (bytes, end) = log
+            .encode(position(1, 1), log.last_position(), 1 << 20)
+            .unwrap();
+        assert_eq!((decode(&bytes).unwrap().len(), end), (4, position(4, 5)));
         assert!(decode(&bytes.slice(..bytes.len() - 8)).is_err());
-        log.trim(3, 0);
-        assert_eq!((log.base(), log.end()), (place(2, 3), place(4, 5)));
-        assert_eq!(log.number(3), CommitNumber(3));
-        assert!(log.encode(place(1, 2), log.end(), 1).is_none());
-        assert_eq!(log.last_before(place(1, 5)), None);
+        log.compact(3, 0);
+        assert_eq!(
+            (log.base(), log.last_position()),
+            (position(2, 3), position(4, 5))
+        );
+        assert_eq!(log.commit_at(3), CommitNumber(3));
+        assert!(log.encode(position(1, 2), log.last_position(), 1).is_none());
+        assert_eq!(log.find_common_position(position(1, 5)), None);
     }
 }

@@ -31,28 +31,28 @@
 //! nothing is sent that follows from a vote which is not on disk.
 
 mod election;
-mod following;
-mod leading;
+mod follower;
+mod leader;
 mod log;
-mod members;
+mod membership;
 mod removal;
 mod stall;
 
 use std::collections::{BTreeMap, VecDeque};
 
 use noraft::{ClusterConfig, LogEntries, LogEntry, LogIndex, LogPosition, Node, NodeId};
-use plurix_wire::canary::{self, Canary};
-use plurix_wire::message::replication::{Place, ToServer};
-use plurix_wire::record::{Body, Record};
-pub use plurix_wire::servers::Ballot;
-use plurix_wire::servers::{Role, Server, Servers};
+use plurix_wire::message::replication::{LogId, ToServer};
+use plurix_wire::mutant::{self, Mutant};
+pub use plurix_wire::server_membership::HardState;
+use plurix_wire::server_membership::{Role, Server, Servers};
+use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{CommitNumber, Generation, ServerId, Term};
 
 use crate::{Span, Time};
 use election::Campaign;
-use leading::{Flow, Leadership};
+use leader::{LeaderState, Progress};
 use log::Log;
-use removal::Order;
+use removal::MembershipRequest;
 pub use removal::RemovalRefused;
 pub use stall::STALL_MAX;
 
@@ -60,9 +60,9 @@ pub use stall::STALL_MAX;
 #[derive(Debug, Clone)]
 pub struct Settings {
     /// A leader says something to the others at least this often.
-    pub heartbeat: Span,
+    pub heartbeat_interval: Span,
     /// A leader that is silent for longer is given up.
-    pub silence_max: Span,
+    pub election_timeout: Span,
     /// Bytes of records kept for servers that are behind, beyond those since the last checkpoint.
     pub log_bytes_max: u64,
     /// Bytes of records sent at a time.
@@ -80,8 +80,8 @@ impl Settings {
     #[must_use]
     pub fn with_election_timeout(timeout: Span) -> Self {
         Self {
-            heartbeat: Span(timeout.0 / 6).min(Span::from_millis(100)),
-            silence_max: timeout,
+            heartbeat_interval: Span(timeout.0 / 6).min(Span::from_millis(100)),
+            election_timeout: timeout,
             log_bytes_max: 64 << 20,
             append_bytes_max: 256 << 10,
         }
@@ -90,9 +90,9 @@ impl Settings {
 
 /// Where a server stands when its process begins.
 #[derive(Debug)]
-pub struct Start {
+pub struct InitialState {
     /// What it has not forgotten.
-    pub ballot: Ballot,
+    pub hard_state: HardState,
     /// Where the others reach it.
     pub address: String,
     /// Who may join it, by address, if it is the founder.
@@ -100,7 +100,7 @@ pub struct Start {
     /// The newest generation that it has heard of.
     pub generation: Generation,
     /// The end of the log in its checkpoint, the newest commit there,
-    pub base: Place,
+    pub base: LogId,
     /// and that commit.
     pub number: CommitNumber,
     /// The page servers there.
@@ -117,7 +117,7 @@ pub struct Start {
 #[derive(Debug)]
 pub enum Event {
     /// There is a new connection to this server.
-    Linked {
+    Connected {
         /// Which.
         server: ServerId,
         /// Where it can be reached.
@@ -126,11 +126,11 @@ pub enum Event {
         is_witness: bool,
     },
     /// There is no connection to this server any more.
-    Parted {
+    Disconnected {
         /// Which.
         server: ServerId,
         /// Its process is known to have ended.
-        died: bool,
+        process_exited: bool,
     },
     /// It has said something.
     Message(ServerId, ToServer),
@@ -142,14 +142,14 @@ pub enum Event {
 #[derive(Debug, Clone, PartialEq)]
 pub enum Command {
     /// Bring this on disk before anything that follows.
-    Save(Ballot),
+    SaveHardState(HardState),
     /// Append these records of the leader to the log, and replay them; before anything that follows, and with the
     /// durability that is promised.
     Append(Vec<Record>),
     /// Say this to a server.
     Send(ServerId, ToServer),
     /// Begin to lead in this term. What was lost, if anything was, is told by a new generation.
-    Lead {
+    BecomeLeader {
         /// The term.
         term: Term,
         /// The generation that begins with it.
@@ -167,36 +167,36 @@ pub enum Command {
     /// Begin anew from the disk: this server does not lead any more, or its log is to be cut. Nothing follows.
     Restart,
     /// Begin anew with a copy of the heap of this server: the log does not lead there. Nothing follows.
-    Copy(ServerId),
+    RequestSnapshot(ServerId),
 }
 
 /// Another page server.
 #[derive(Debug, Clone, Default)]
 struct Peer {
     address: String,
-    is_linked: bool,
+    is_connected: bool,
     is_witness: bool,
-    flow: Flow,
+    progress: Progress,
 }
 
 /// The state machine of one of several page servers.
 #[derive(Debug, Clone)]
 pub struct Replica {
     settings: Settings,
-    ballot: Ballot,
+    hard_state: HardState,
     /// Where the others reach it.
     address: String,
     node: Node,
     log: Log,
     /// The newest list in the log, and how many records come before it.
     servers: Servers,
-    servers_at: u64,
+    servers_index: u64,
     /// The newest list that a majority has.
-    agreed: Servers,
+    committed_servers: Servers,
     /// Who is to be invited, or to leave, by address.
-    orders: VecDeque<Order>,
+    membership_requests: VecDeque<MembershipRequest>,
     /// Refused removals, by address.
-    refused: BTreeMap<String, RemovalRefused>,
+    refused_removals: BTreeMap<String, RemovalRefused>,
     peers: BTreeMap<ServerId, Peer>,
     generation: Generation,
     /// So many records are on a majority,
@@ -206,35 +206,35 @@ pub struct Replica {
     /// Who leads, if somebody else does,
     leader: Option<ServerId>,
     /// and when it was heard last.
-    heard: Time,
+    last_leader_contact: Time,
     /// Its process has ended.
-    is_leader_dead: bool,
+    has_leader_exited: bool,
     /// This server's election timeout, or that of the most recent leader if it is longer.
     election_timeout: Span,
     /// In which round the leader was told the oldest place that is known here.
-    base_told: Option<u32>,
+    base_sent_in_round: Option<u32>,
     /// The newest leadership with whose log this one was found to agree to its end.
-    agreed_in: Term,
+    matched_term: Term,
     /// Once the log has so many records, nothing of what this server confirmed is missing.
-    whole_at: Option<u64>,
+    recovery_target: Option<u64>,
     campaign: Option<Campaign>,
-    leadership: Option<Leadership>,
+    leadership: Option<LeaderState>,
     /// When this server wants to lead,
-    election: Time,
+    election_deadline: Time,
     /// unless it never does.
     is_witness: bool,
     /// Where the logs end of those who wanted to lead since there was a leader. For a witness.
-    offers: BTreeMap<ServerId, Place>,
+    candidate_positions: BTreeMap<ServerId, LogId>,
     commands: VecDeque<Command>,
-    is_over: bool,
+    is_stopped: bool,
 }
 
 impl Replica {
     /// A replica that follows, until it hears of nobody who leads.
     #[must_use]
-    pub fn new(now: Time, start: Start, settings: Settings) -> Self {
-        let Start {
-            ballot,
+    pub fn new(now: Time, start: InitialState, settings: Settings) -> Self {
+        let InitialState {
+            hard_state,
             address,
             invited,
             generation,
@@ -245,16 +245,19 @@ impl Replica {
             records,
             is_witness,
         } = start;
-        let is_of_one =
+        let is_standalone_marker =
             |record: &Record| matches!(&record.body, Body::Servers(it) if it.all.is_empty());
         // Before that somebody had the heap alone, and no list counts any more.
-        let since = records.iter().rposition(is_of_one).map_or(0, |at| at + 1);
+        let since = records
+            .iter()
+            .rposition(is_standalone_marker)
+            .map_or(0, |at| at + 1);
         if since > 0 {
             servers = Servers::default();
         }
-        if servers.all.is_empty() && ballot.is_founder {
+        if servers.all.is_empty() && hard_state.is_founder {
             servers.all.push(Server {
-                id: ballot.id,
+                id: hard_state.id,
                 role: Role::Voter,
                 address: address.clone(),
             });
@@ -265,54 +268,59 @@ impl Replica {
             .enumerate()
             .map(|(at, record)| match &record.body {
                 Body::Servers(_) if at < since => LogEntry::Command,
-                _ => entry(record),
+                _ => raft_entry(record),
             });
-        let entries = LogEntries::from_iter(position(base), entries);
-        let raft = noraft::Log::new(config(&servers), entries);
-        let voted_for = ballot.voted_for.map(node_id);
-        let node = Node::restart(node_id(ballot.id), raft_term(ballot.term), voted_for, raft);
+        let entries = LogEntries::from_iter(to_raft_position(base), entries);
+        let raft = noraft::Log::new(raft_config(&servers), entries);
+        let voted_for = hard_state.voted_for.map(node_id);
+        let node = Node::restart(
+            node_id(hard_state.id),
+            raft_term(hard_state.term),
+            voted_for,
+            raft,
+        );
         let mut log = Log::new(base, number);
-        let mut servers_at = base.records;
+        let mut servers_index = base.index;
         for (at, record) in records.into_iter().enumerate() {
             log.push(record.clone());
             if let Body::Servers(newer) = record.body
                 && at >= since
             {
-                (servers, servers_at) = (newer, log.end().records);
+                (servers, servers_index) = (newer, log.last_position().index);
             }
         }
         let mut replica = Self {
-            election_timeout: settings.silence_max,
+            election_timeout: settings.election_timeout,
             settings,
-            ballot,
+            hard_state,
             address,
             node,
-            committed: log.base().records,
+            committed: log.base().index,
             checkpoint,
             log,
-            agreed: servers.clone(),
+            committed_servers: servers.clone(),
             servers,
-            servers_at,
-            orders: VecDeque::new(),
-            refused: BTreeMap::new(),
+            servers_index,
+            membership_requests: VecDeque::new(),
+            refused_removals: BTreeMap::new(),
             peers: BTreeMap::new(),
             generation,
             leader: None,
-            heard: now,
-            is_leader_dead: false,
-            base_told: None,
-            agreed_in: Term(0),
-            whole_at: None,
+            last_leader_contact: now,
+            has_leader_exited: false,
+            base_sent_in_round: None,
+            matched_term: Term(0),
+            recovery_target: None,
             campaign: None,
             leadership: None,
-            election: now,
+            election_deadline: now,
             is_witness,
-            offers: BTreeMap::new(),
+            candidate_positions: BTreeMap::new(),
             commands: VecDeque::new(),
-            is_over: false,
+            is_stopped: false,
         };
         // Alone, there is nobody to wait for.
-        if !replica.is_alone() {
+        if !replica.is_sole_voter() {
             replica.wait_for_leader(now);
         }
         replica
@@ -320,43 +328,46 @@ impl Replica {
 
     /// Takes one event.
     pub fn handle(&mut self, now: Time, event: Event) {
-        if self.is_over {
+        if self.is_stopped {
             return;
         }
         match event {
-            Event::Linked {
+            Event::Connected {
                 server,
                 address,
                 is_witness,
             } => {
                 let peer = self.peers.entry(server).or_default();
-                (peer.address, peer.is_linked) = (address, true);
+                (peer.address, peer.is_connected) = (address, true);
                 peer.is_witness = is_witness;
-                peer.flow = Flow::default();
-                self.tend_members();
+                peer.progress = Progress::default();
+                self.advance_membership();
             }
-            Event::Parted { server, died } => self.parted(now, server, died),
-            Event::Message(from, message) => self.hear(now, from, message),
-            Event::Tick if self.leadership.is_some() => self.lead_on(now),
-            Event::Tick => self.look_for_leader(now),
+            Event::Disconnected {
+                server,
+                process_exited,
+            } => self.on_disconnected(now, server, process_exited),
+            Event::Message(from, message) => self.handle_message(now, from, message),
+            Event::Tick if self.leadership.is_some() => self.tick_leader(now),
+            Event::Tick => self.tick_election(now),
         }
-        self.settle(now);
+        self.process_node_actions(now);
     }
 
-    fn hear(&mut self, now: Time, from: ServerId, message: ToServer) {
+    fn handle_message(&mut self, now: Time, from: ServerId, message: ToServer) {
         match message {
-            ToServer::Canvass { term, last } => self.canvassed(now, from, term, last),
-            ToServer::Backing { term } => self.backed(now, from, term),
-            ToServer::Candidacy { term, last } => self.asked_for_vote(now, from, term, last),
-            ToServer::Stalled => self.stalled(now, from),
-            ToServer::Vote(vote) => self.take_vote(from, vote),
-            ToServer::Append(append) => self.follow(now, from, append),
-            ToServer::Appended(appended) => self.appended(now, from, appended),
-            ToServer::TooFarBehind { last }
+            ToServer::PreVote { term, last } => self.handle_pre_vote_request(now, from, term, last),
+            ToServer::PreVoteGranted { term } => self.handle_pre_vote_grant(now, from, term),
+            ToServer::RequestVote { term, last } => self.handle_vote_request(now, from, term, last),
+            ToServer::Stalled => self.handle_stall(now, from),
+            ToServer::Vote(vote) => self.handle_vote(from, vote),
+            ToServer::Append(append) => self.handle_append(now, from, append),
+            ToServer::AppendResponse(appended) => self.handle_append_response(now, from, appended),
+            ToServer::SnapshotRequired { last }
                 if self.leader == Some(from) && self.log.contains(last) =>
             {
-                self.commands.push_back(Command::Copy(from));
-                self.is_over = true;
+                self.commands.push_back(Command::RequestSnapshot(from));
+                self.is_stopped = true;
             }
             // The others are the driver's.
             _ => {}
@@ -372,10 +383,12 @@ impl Replica {
     #[must_use]
     pub fn next_timeout(&self) -> Time {
         match &self.leadership {
-            Some(leadership) => leadership.next_timeout(self.settings.heartbeat),
+            Some(leadership) => leadership.next_timeout(self.settings.heartbeat_interval),
             None => {
                 let campaign = self.campaign.as_ref().and_then(Campaign::next_timeout);
-                campaign.map_or(self.election, |due| due.min(self.election))
+                campaign.map_or(self.election_deadline, |due| {
+                    due.min(self.election_deadline)
+                })
             }
         }
     }
@@ -384,15 +397,15 @@ impl Replica {
     #[must_use]
     pub fn leader(&self) -> Option<ServerId> {
         match self.leadership {
-            Some(_) => Some(self.ballot.id),
-            None => self.leader.filter(|_| !self.is_leader_dead),
+            Some(_) => Some(self.hard_state.id),
+            None => self.leader.filter(|_| !self.has_leader_exited),
         }
     }
 
     /// This server.
     #[must_use]
     pub fn id(&self) -> ServerId {
-        self.ballot.id
+        self.hard_state.id
     }
 
     /// The newest term that it has heard of.
@@ -409,15 +422,15 @@ impl Replica {
 
     /// All page servers, as a majority has them.
     #[must_use]
-    pub fn agreed_servers(&self) -> &Servers {
-        &self.agreed
+    pub fn committed_servers(&self) -> &Servers {
+        &self.committed_servers
     }
 
     /// Whether there is a connection with a server, or it is this one.
     #[must_use]
-    pub fn is_reached(&self, server: ServerId) -> bool {
+    pub fn is_connected_to(&self, server: ServerId) -> bool {
         let peer = self.peers.get(&server);
-        server == self.id() || peer.is_some_and(|peer| peer.is_linked)
+        server == self.id() || peer.is_some_and(|peer| peer.is_connected)
     }
 
     /// Whether a server only votes, as far as this one knows.
@@ -429,15 +442,15 @@ impl Replica {
 
     /// The end of the log.
     #[must_use]
-    pub fn end(&self) -> Place {
-        self.log.end()
+    pub fn last_position(&self) -> LogId {
+        self.log.last_position()
     }
 
     /// The place behind so many records, and the newest commit there, if that is still known.
     #[must_use]
-    pub fn place(&self, records: u64) -> Option<(Place, CommitNumber)> {
-        let place = self.log.place(records)?;
-        Some((place, self.log.number(records)))
+    pub fn position_at(&self, records: u64) -> Option<(LogId, CommitNumber)> {
+        let position = self.log.position_at(records)?;
+        Some((position, self.log.commit_at(records)))
     }
 
     /// How many records are known to be on a majority.
@@ -449,97 +462,99 @@ impl Replica {
     /// The newest commit that is known to be on a majority.
     #[must_use]
     pub fn committed_number(&self) -> CommitNumber {
-        self.log.number(self.committed)
+        self.log.commit_at(self.committed)
     }
 
     /// Whether records that this server had confirmed may be missing here.
     #[must_use]
-    pub fn is_doubtful(&self) -> bool {
-        self.ballot.is_doubtful
+    pub fn is_recovering(&self) -> bool {
+        self.hard_state.is_recovering
     }
 
     /// Whether this server counts, and knows who leads.
     #[must_use]
-    pub fn has_place(&self) -> bool {
-        let own = self.servers.get(self.ballot.id);
+    pub fn is_active_voter(&self) -> bool {
+        let own = self.servers.get(self.hard_state.id);
         own.is_some_and(|own| own.role == Role::Voter) && self.leader().is_some()
     }
 
     /// Tells what has changed in the node, in the order in which it may become known: votes first.
-    fn settle(&mut self, now: Time) {
+    fn process_node_actions(&mut self, now: Time) {
         let term = Term(self.node.current_term().get());
         let voted_for = self.node.voted_for().map(server_id);
         let actions = self.node.actions_mut();
         let is_new = actions.save_current_term || actions.save_voted_for;
         (actions.save_current_term, actions.save_voted_for) = (false, false);
         (actions.set_election_timeout, actions.append_log_entries) = (false, None);
-        // What travels is decided here: see `feed` and `follow`.
+        // What travels is decided here: see `feed` and `handle_append`.
         actions.broadcast_message = None;
         actions.send_messages.clear();
         actions.install_snapshots.clear();
-        if is_new && (term, voted_for) != (self.ballot.term, self.ballot.voted_for) {
-            (self.ballot.term, self.ballot.voted_for) = (term, voted_for);
-            if !canary::strikes(Canary::ForgetVote) {
+        if is_new && (term, voted_for) != (self.hard_state.term, self.hard_state.voted_for) {
+            (self.hard_state.term, self.hard_state.voted_for) = (term, voted_for);
+            if !mutant::triggers(Mutant::ForgetVote) {
                 // Before all that was put behind the last command that was polled.
-                self.commands.push_front(Command::Save(self.ballot));
+                self.commands
+                    .push_front(Command::SaveHardState(self.hard_state));
             }
         }
         match (self.node.role().is_leader(), &self.leadership) {
-            (true, None) => self.begin_to_lead(now),
+            (true, None) => self.become_leader(now),
             (false, Some(_)) => self.restart(),
             _ => {}
         }
-        self.tell_committed();
-        self.finish_change();
+        self.advance_commit_index();
+        self.finish_joint_consensus();
     }
 
-    fn tell_committed(&mut self) {
-        let end = self.log.end().records;
-        let records = match canary::strikes(Canary::EarlyMajority) && self.leadership.is_some() {
+    fn advance_commit_index(&mut self) {
+        let end = self.log.last_position().index;
+        let records = match mutant::triggers(Mutant::EarlyQuorum) && self.leadership.is_some() {
             true => end,
             false => self.node.commit_index().get().min(end),
         };
-        if records > self.committed && !self.is_over {
-            let ends_change = (self.committed + 1..=records).contains(&self.servers_at);
+        if records > self.committed && !self.is_stopped {
+            let ends_change = (self.committed + 1..=records).contains(&self.servers_index);
             self.committed = records;
             if ends_change {
-                self.agreed = self.servers.clone();
+                self.committed_servers = self.servers.clone();
                 if self.leadership.is_some() {
-                    self.tend_members();
+                    self.advance_membership();
                 }
             }
-            let number = self.log.number(records);
+            let number = self.log.commit_at(records);
             self.commands
                 .push_back(Command::Committed { records, number });
         }
     }
 
-    fn save(&mut self) {
-        self.commands.push_back(Command::Save(self.ballot));
+    fn save_hard_state(&mut self) {
+        self.commands
+            .push_back(Command::SaveHardState(self.hard_state));
     }
 
     /// This process's state is not to be relied on any more.
     fn restart(&mut self) {
         self.commands.push_back(Command::Restart);
-        self.is_over = true;
+        self.is_stopped = true;
     }
 
     fn send(&mut self, to: ServerId, message: ToServer) {
-        if self.peers.get(&to).is_some_and(|peer| peer.is_linked) {
+        if self.peers.get(&to).is_some_and(|peer| peer.is_connected) {
             self.commands.push_back(Command::Send(to, message));
         }
     }
 
     /// A checkpoint holds the first so many records. Unless the log is kept, servers that lack some of them may be
     /// given a copy.
-    pub fn checkpointed(&mut self, records: u64, keeps_log: bool) {
+    pub fn on_checkpoint(&mut self, records: u64, retains_log: bool) {
         self.checkpoint = records;
-        if keeps_log {
+        if retains_log {
             return;
         }
         let needed = records.min(self.committed);
-        self.log.trim(needed, self.settings.log_bytes_max);
-        let base = position(self.log.base());
+        self.log.compact(needed, self.settings.log_bytes_max);
+        let base = to_raft_position(self.log.base());
         let known = self.node.log().get_position_and_config(base.index);
         if let Some((position, config)) = known.map(|(position, config)| (position, config.clone()))
             && position.index > self.node.log().snapshot_position().index
@@ -561,30 +576,30 @@ fn raft_term(term: Term) -> noraft::Term {
     noraft::Term::new(term.0)
 }
 
-fn position(place: Place) -> LogPosition {
-    LogPosition::new(raft_term(place.term), LogIndex::new(place.records))
+fn to_raft_position(position: LogId) -> LogPosition {
+    LogPosition::new(raft_term(position.term), LogIndex::new(position.index))
 }
 
-fn place(position: LogPosition) -> Place {
-    Place {
+fn from_raft_position(position: LogPosition) -> LogId {
+    LogId {
         term: Term(position.term.get()),
-        records: position.index.get(),
+        index: position.index.get(),
     }
 }
 
 /// What the library knows of a record.
-fn entry(record: &Record) -> LogEntry {
+fn raft_entry(record: &Record) -> LogEntry {
     match &record.body {
         Body::Term => LogEntry::Term(raft_term(record.stamp.term)),
         Body::Servers(servers) if !servers.all.is_empty() => {
-            LogEntry::ClusterConfig(config(servers))
+            LogEntry::ClusterConfig(raft_config(servers))
         }
         _ => LogEntry::Command,
     }
 }
 
 /// Who counts, as the library has it.
-fn config(servers: &Servers) -> ClusterConfig {
+fn raft_config(servers: &Servers) -> ClusterConfig {
     let with = |roles: &[Role]| {
         let found = servers.all.iter().filter(|it| roles.contains(&it.role));
         found.map(|server| node_id(server.id)).collect()

@@ -3,15 +3,15 @@
 //! An open connection does not prove that a member is alive: its host may have crashed a moment ago.
 //! The leader therefore counts only members that acknowledge a heartbeat sent after the request.
 
-use plurix_wire::servers::{Role, Server};
+use plurix_wire::server_membership::{Role, Server};
 
-use super::members::LAG_MAX;
+use super::membership::LAG_MAX;
 use super::{Replica, node_id};
 use crate::{Span, Time};
 
 /// A queued request to add or remove a member.
 #[derive(Debug, Clone)]
-pub(super) struct Order {
+pub(super) struct MembershipRequest {
     pub(super) address: String,
     pub(super) joins: bool,
     /// When the first heartbeat was sent after the request reached the front of the queue.
@@ -44,29 +44,32 @@ impl Replica {
     /// Why the latest request to remove the member at `address` was refused, if it was.
     #[must_use]
     pub fn removal_refused(&self, address: &str) -> Option<&RemovalRefused> {
-        self.refused.get(address)
+        self.refused_removals.get(address)
     }
 
     /// Returns `None` while the leader is still waiting for acknowledgements.
-    pub(super) fn check_removal(&self, order: &Order) -> Option<Result<(), RemovalRefused>> {
+    pub(super) fn check_removal(
+        &self,
+        request: &MembershipRequest,
+    ) -> Option<Result<(), RemovalRefused>> {
         let voters = self.servers.all.iter().filter(|it| it.role == Role::Voter);
         let (leaving, remaining): (Vec<_>, Vec<_>) =
-            voters.partition(|server| server.address == order.address);
+            voters.partition(|server| server.address == request.address);
         if leaving.is_empty() {
             return Some(Ok(()));
         }
         if remaining.iter().all(|server| self.is_witness(server.id)) {
             return Some(Err(RemovalRefused::LastServer));
         }
-        let probed = order.probed?;
+        let probed = request.probed?;
         let (available, unavailable): (Vec<&Server>, Vec<_>) =
             (remaining.iter()).partition(|server| self.is_available(server, probed));
         let can_lead = available.iter().any(|server| !self.is_witness(server.id));
         if can_lead && 2 * available.len() > remaining.len() {
             return Some(Ok(()));
         }
-        let waited = self.leadership.as_ref()?.ticked?.since(probed);
-        (waited > Span(2 * self.settings.silence_max.0)).then(|| {
+        let waited = self.leadership.as_ref()?.last_heartbeat?.since(probed);
+        (waited > Span(2 * self.settings.election_timeout.0)).then(|| {
             Err(RemovalRefused::Quorum {
                 available: available.len(),
                 remaining: remaining.len(),
@@ -81,11 +84,11 @@ impl Replica {
             return true;
         }
         let leadership = self.leadership.as_ref();
-        let answered = leadership.and_then(|it| it.answered.get(&server.id));
+        let acked_at = leadership.and_then(|it| it.acked_at.get(&server.id));
         let matched = self.node.follower_match_index(node_id(server.id));
-        let end = self.log.end().records;
-        self.is_reached(server.id)
-            && answered.is_some_and(|answered| *answered >= since)
+        let end = self.log.last_position().index;
+        self.is_connected_to(server.id)
+            && acked_at.is_some_and(|acked_at| *acked_at >= since)
             && matched.is_some_and(|it| it.get() > 0 && it.get() + LAG_MAX >= end)
     }
 }

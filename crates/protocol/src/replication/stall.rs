@@ -16,30 +16,30 @@ pub const STALL_MAX: Span = Span::from_millis(20_000);
 
 impl Replica {
     /// Handles a stall of `server`, which may be this server.
-    pub(super) fn stalled(&mut self, now: Time, server: ServerId) {
+    pub(super) fn handle_stall(&mut self, now: Time, server: ServerId) {
         if let Some(leadership) = &mut self.leadership {
-            leadership.stalled = Some(now);
+            leadership.last_stall = Some(now);
             // Sending the unanswered records again would only add to the backlog.
             if let Some(peer) = self.peers.get_mut(&server) {
-                peer.flow.unanswered = 0;
+                peer.progress.missed_heartbeats = 0;
             }
             return;
         }
         let is_leader = self.leader() == Some(server);
         if is_leader {
-            self.heard = now;
+            self.last_leader_contact = now;
         }
         // An election takes several writes, by the candidate and by each voter.
-        let is_electing = self.stands() || self.ballot.voted_for == Some(server);
+        let is_electing = self.is_candidate() || self.hard_state.voted_for == Some(server);
         if is_leader || is_electing || server == self.id() {
-            self.put_off_election(now);
+            self.reset_election_timer(now);
         }
     }
 
     /// Whether a leader that last heard from a quorum at `contact` must step down.
     pub(super) fn has_lost_quorum(&self, now: Time, contact: Time) -> bool {
-        let timeout = Span(2 * self.settings.silence_max.0);
-        let stalled = self.leadership.as_ref().and_then(|it| it.stalled);
+        let timeout = Span(2 * self.settings.election_timeout.0);
+        let stalled = self.leadership.as_ref().and_then(|it| it.last_stall);
         let is_explained = stalled.is_some_and(|stalled| now.since(stalled) <= timeout);
         let silence = now.since(contact);
         silence > timeout && (!is_explained || silence > STALL_MAX)

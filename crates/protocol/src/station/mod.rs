@@ -13,49 +13,50 @@
 //! ```
 //!
 //! The memory that holds the pages is the caller's; it is lent to the calls that change it. Between
-//! [`begin`](Station::begin) and [`settle`](Station::settle) or [`abort`](Station::abort) no page
+//! [`begin`](Station::begin) and [`finish_commit`](Station::settle) or [`abort`](Station::abort) no page
 //! that a transaction can have seen is changed.
 //!
 //! **Invariants**: stream sequences are dense; messages of an older term or generation change
-//! nothing; a transaction is answered `Committed` or `Refused` at most once, and `Unknown` only if
+//! nothing; a transaction is answered `Committed` or `Rejected` at most once, and `Unknown` only if
 //! the leader dropped this incarnation while the request was under way.
 
 mod cache;
-mod copies;
-mod durable;
+mod commit_token;
+mod dirty;
+mod durability;
 mod eviction;
-mod fetching;
-mod kept;
-mod news;
-mod outbox;
+mod follower_reads;
 mod overlay;
 mod pages;
 mod pipeline;
+mod prefetch;
+mod send_queue;
 mod session;
-mod token;
+mod subscriptions;
 
 use std::collections::BTreeMap;
 
-use crate::fingerprint::Aside;
 use crate::page_set::PageSet;
+use crate::state_hash::Unhashed;
 use crate::{Span, Time};
 use cache::Cache;
-use copies::HeldBack;
-use fetching::Ahead;
-use kept::Kept;
-use outbox::{Outbox, Submitted};
-pub use pages::{Install, Pages};
+use commit_token::CommitToken;
+use dirty::DirtyPages;
+use follower_reads::FollowerReads;
+pub use pages::{InstallPages, PageMemory};
 use pipeline::Pipeline;
-use plurix_wire::canary::{self, Canary};
 use plurix_wire::message::{
-    Commit, CommitRefusal, Life, Member, PageLines, Request, SessionRefusal, ToLeader, Welcome,
+    Commit, CommitRejection, IncarnationTag, Member, PageCacheLines, Request, SessionRejection,
+    ToLeader, Welcome,
 };
+use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{
     CommitId, CommitNumber, CommitSequence, Generation, Incarnation, PageNumber, Snooping,
     StationId, StreamSequence, Term, WriteSet,
 };
+use prefetch::ReadAheadWindow;
+use send_queue::{PendingCommit, SendQueue};
 pub use session::StreamError;
-use token::Token;
 
 /// Wishes and bounds of a station.
 #[derive(Debug, Clone)]
@@ -69,9 +70,9 @@ pub struct Settings {
     pub process: u64,
     /// It says something at least this often, or four times in the silence that the leader bears if
     /// that is shorter.
-    pub heartbeat: Span,
+    pub heartbeat_interval: Span,
     /// A leader silent for longer is given up, and the connection with it.
-    pub silence_max: Span,
+    pub leader_timeout: Span,
     /// Bytes of changes that may wait before they are merged.
     pub queue_bytes_max: usize,
     /// Most pages fetched ahead when misses are sequential; 1 for none.
@@ -86,8 +87,8 @@ impl Default for Settings {
             station: None,
             observer: false,
             process: 0,
-            heartbeat: Span::from_millis(100),
-            silence_max: Span::from_millis(2_000),
+            heartbeat_interval: Span::from_millis(100),
+            leader_timeout: Span::from_millis(2_000),
             queue_bytes_max: 8 << 20,
             read_ahead: 256,
             cache_pages_max: usize::MAX,
@@ -99,13 +100,13 @@ impl Default for Settings {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum State {
     /// There is no connection.
-    Waiting,
+    Disconnected,
     /// The leader has been asked to begin or resume the session.
     Opening,
     /// The station is a member.
     Active,
     /// The leader wants no session with this station; the caller decides what now.
-    Ended(SessionRefusal),
+    Rejected(SessionRejection),
 }
 
 /// What became of a missing page.
@@ -118,7 +119,7 @@ pub enum Miss {
     /// The history no longer reaches back to the transaction's snapshot: run it again.
     SnapshotTooOld,
     /// The incarnation ended; the transaction must be given up.
-    Lost,
+    SessionLost,
 }
 
 /// What became of a commit.
@@ -127,21 +128,21 @@ pub enum Outcome {
     /// It is in the heap, at this number.
     Committed(CommitNumber),
     /// It is not; run it again.
-    Refused(CommitRefusal),
+    Rejected(CommitRejection),
     /// The incarnation ended before the request was sent: it is not in the heap.
-    Lost,
+    SessionLost,
     /// The incarnation ended while the request was under way: it may or may not be in the heap.
     Unknown,
 }
 
 /// What the leader says to a commit.
-type Answer = Result<CommitNumber, CommitRefusal>;
+type CommitResult = Result<CommitNumber, CommitRejection>;
 
-impl From<Answer> for Outcome {
-    fn from(answer: Answer) -> Self {
-        match answer {
+impl From<CommitResult> for Outcome {
+    fn from(result: CommitResult) -> Self {
+        match result {
             Ok(number) => Self::Committed(number),
-            Err(why) => Self::Refused(why),
+            Err(reason) => Self::Rejected(reason),
         }
     }
 }
@@ -149,45 +150,45 @@ impl From<Answer> for Outcome {
 /// The state machine of one station.
 #[derive(Debug, Clone, Hash)]
 pub struct Station {
-    settings: Aside<Settings>,
+    settings: Unhashed<Settings>,
     state: State,
     /// What it asks for when it joins: the number it wants, else the one that it had last.
-    number: Option<StationId>,
+    preferred_id: Option<StationId>,
     session: Option<Session>,
     /// Generation and commit that the last life had come to.
-    seen: (Generation, CommitNumber),
+    last_seen: (Generation, CommitNumber),
     /// Size of the heap, which is the same in every life.
     heap_bytes: Option<u64>,
     /// As the leader has told it.
-    snooping: Aside<Snooping>,
+    snooping: Unhashed<Snooping>,
     cache: Cache,
-    out: Outbox,
+    send_queue: SendQueue,
     transaction: Transaction,
     pipeline: Pipeline,
     /// Pages asked for that have not arrived.
-    awaited: PageSet,
-    held_back: HeldBack,
-    kept: Kept,
+    pending_fetches: PageSet,
+    follower_reads: FollowerReads,
+    dirty: DirtyPages,
     /// What the running transaction waits for.
-    missed: Option<PageNumber>,
-    ahead: Ahead,
+    missed_page: Option<PageNumber>,
+    read_ahead_window: ReadAheadWindow,
     /// Pages put into memory for the running transaction, or the last one.
-    brought: Aside<usize>,
+    pages_installed: Unhashed<usize>,
     /// The newest commit known to survive a loss of power.
     durable: CommitNumber,
     /// The generation in which that was learnt.
-    durable_in: Generation,
+    durable_generation: Generation,
     /// The leader is asked about this one, in this session or the next.
-    awaits_durable: Option<CommitNumber>,
-    token: Token,
-    heard: Aside<Time>,
-    said: Aside<Time>,
+    durable_request: Option<CommitNumber>,
+    token: CommitToken,
+    last_received: Unhashed<Time>,
+    last_heartbeat: Unhashed<Time>,
     /// When it last told of itself.
-    told: Aside<Time>,
+    last_stats_report: Unhashed<Time>,
     /// Something is to be said this often in this session.
-    heartbeat: Aside<Span>,
+    heartbeat_interval: Unhashed<Span>,
     /// The cluster's failure timeout, once the leader has announced it.
-    failure_timeout: Aside<Span>,
+    failure_timeout: Unhashed<Span>,
 }
 
 /// What the leader told of the current incarnation.
@@ -197,13 +198,13 @@ struct Session {
     incarnation: Incarnation,
     term: Term,
     generation: Generation,
-    stream: StreamSequence,
+    last_batch: StreamSequence,
     /// The stream has told of everything up to here.
     through: CommitNumber,
     /// The newest request.
     sequence: CommitSequence,
     /// No outcome is needed up to here.
-    settled: CommitSequence,
+    acknowledged: CommitSequence,
     /// So many outcomes the leader remembers.
     in_flight_max: u32,
 }
@@ -215,7 +216,7 @@ enum Transaction {
     Running,
     /// The incarnation under it ended.
     Doomed,
-    Committing(Submitted),
+    Committing(PendingCommit),
     /// The incarnation ended with the request under way; this is known of it.
     Decided(Outcome),
 }
@@ -226,32 +227,32 @@ impl Station {
     pub fn new(settings: Settings) -> Self {
         let queue_bytes_max = settings.queue_bytes_max;
         Self {
-            number: settings.station,
-            heartbeat: Aside(settings.heartbeat),
-            failure_timeout: Aside(settings.silence_max),
-            settings: Aside(settings),
-            state: State::Waiting,
+            preferred_id: settings.station,
+            heartbeat_interval: Unhashed(settings.heartbeat_interval),
+            failure_timeout: Unhashed(settings.leader_timeout),
+            settings: Unhashed(settings),
+            state: State::Disconnected,
             session: None,
-            seen: Default::default(),
+            last_seen: Default::default(),
             heap_bytes: None,
-            snooping: Aside::default(),
+            snooping: Unhashed::default(),
             cache: Cache::new(CommitNumber(0), &[], Vec::new(), queue_bytes_max),
-            out: Outbox::default(),
+            send_queue: SendQueue::default(),
             transaction: Transaction::None,
             pipeline: Pipeline::default(),
-            awaited: PageSet::default(),
-            held_back: HeldBack::default(),
-            kept: Kept::default(),
-            missed: None,
-            ahead: Ahead::default(),
-            brought: Aside(0),
+            pending_fetches: PageSet::default(),
+            follower_reads: FollowerReads::default(),
+            dirty: DirtyPages::default(),
+            missed_page: None,
+            read_ahead_window: ReadAheadWindow::default(),
+            pages_installed: Unhashed(0),
             durable: CommitNumber(0),
-            durable_in: Generation(0),
-            awaits_durable: None,
-            token: Token::default(),
-            heard: Aside::default(),
-            said: Aside::default(),
-            told: Aside::default(),
+            durable_generation: Generation(0),
+            durable_request: None,
+            token: CommitToken::default(),
+            last_received: Unhashed::default(),
+            last_heartbeat: Unhashed::default(),
+            last_stats_report: Unhashed::default(),
         }
     }
 
@@ -265,7 +266,7 @@ impl Station {
     /// answered.
     pub fn poll(&mut self) -> Option<&ToLeader> {
         let (transaction, pipeline) = (&self.transaction, &self.pipeline);
-        self.out.pop(|sequence| match transaction {
+        self.send_queue.pop(|sequence| match transaction {
             Transaction::Committing(submitted) => {
                 Some(submitted).filter(|submitted| submitted.commit().sequence == sequence)
             }
@@ -312,7 +313,7 @@ impl Station {
     /// The id under which the next transaction that changes something asks to commit, once the
     /// leader has given this life.
     #[must_use]
-    pub fn next_commit(&self) -> Option<CommitId> {
+    pub fn next_commit_id(&self) -> Option<CommitId> {
         self.session
             .as_ref()
             .map(|session| CommitId::new(session.incarnation, session.sequence.next()))
@@ -327,7 +328,7 @@ impl Station {
     /// How many pages the station holds.
     #[must_use]
     pub fn pages_held(&self) -> usize {
-        self.cache.held()
+        self.cache.held_count()
     }
 
     /// Bytes of changes and pages that wait to be applied. For oracles.
@@ -338,41 +339,41 @@ impl Station {
 
     /// How many pages have been served and wait for their place in the stream. For oracles.
     #[must_use]
-    pub fn pages_arrived(&self) -> usize {
-        self.cache.pages_arrived()
+    pub fn pages_queued(&self) -> usize {
+        self.cache.pages_queued()
     }
 
     /// Begins a transaction: brings memory to the newest snapshot that has arrived, with the changes
     /// of what is in flight on top. `None` while the station is no member, or what is in flight
-    /// [clashes](Self::is_clashed) with that.
+    /// [clashes](Self::has_pipeline_conflict) with that.
     ///
     /// # Panics
     /// If a transaction is running.
-    pub fn begin(&mut self, memory: &mut impl Pages) -> Option<CommitNumber> {
+    pub fn begin(&mut self, memory: &mut impl PageMemory) -> Option<CommitNumber> {
         assert!(
             matches!(self.transaction, Transaction::None),
             "one transaction at a time"
         );
         self.session.as_ref()?;
         self.cache.unwatch();
-        self.absorb(memory);
-        if self.is_clashed() {
+        self.apply_updates(memory);
+        if self.has_pipeline_conflict() {
             return None;
         }
         self.trim(memory);
-        *self.brought = 0;
+        *self.pages_installed = 0;
         self.transaction = Transaction::Running;
         Some(self.cache.snapshot())
     }
 
     /// Asks the leader to commit the running transaction, with nothing else in flight.
-    pub fn commit(&mut self, reads: Vec<PageLines>, writes: WriteSet) {
+    pub fn commit(&mut self, reads: Vec<PageCacheLines>, writes: WriteSet) {
         match self.transaction {
             Transaction::Doomed => {}
             Transaction::Running => {
-                self.token.spent();
+                self.token.on_commit();
                 let mut snapshot = self.cache.snapshot();
-                if canary::strikes(Canary::EarlySnapshot) {
+                if mutant::triggers(Mutant::EarlySnapshot) {
                     snapshot = self.cache.through();
                 }
                 let session = self
@@ -381,31 +382,32 @@ impl Station {
                     .expect("a transaction runs in a session");
                 assert!(self.pipeline.is_empty(), "it would have to follow");
                 session.sequence = session.sequence.next();
-                let (sequence, acknowledged) = (session.sequence, session.settled);
+                let (sequence, acknowledged) = (session.sequence, session.acknowledged);
                 let commit = Commit {
                     sequence,
                     acknowledged,
                     snapshot,
                     follows: None,
-                    kept: Vec::new(),
+                    dirty: Vec::new(),
                     reads,
                     writes,
                 };
-                let submitted = Submitted::new(session.life(), commit, self.kept.coherence);
+                let submitted = PendingCommit::new(session.tag(), commit, self.dirty.coherence);
                 self.transaction = Transaction::Committing(submitted);
-                self.send(sequence);
+                self.send_commit(sequence);
             }
             _ => panic!("no transaction is running"),
         }
     }
 
-    /// Whether [`settle`](Self::settle) has something to return.
+    /// Whether [`finish_commit`](Self::finish_commit) has something to return.
     #[must_use]
-    pub fn is_answered(&self) -> bool {
+    pub fn has_commit_result(&self) -> bool {
         match &self.transaction {
-            Transaction::Committing(submitted) => {
-                self.cache.answer(submitted.commit().sequence).is_some()
-            }
+            Transaction::Committing(submitted) => self
+                .cache
+                .commit_result(submitted.commit().sequence)
+                .is_some(),
             Transaction::Doomed | Transaction::Decided(_) => true,
             Transaction::None | Transaction::Running => false,
         }
@@ -415,18 +417,18 @@ impl Station {
     ///
     /// # Panics
     /// If there is no answer yet.
-    pub fn settle(&mut self, memory: &mut impl Pages) -> Outcome {
+    pub fn finish_commit(&mut self, memory: &mut impl PageMemory) -> Outcome {
         let outcome = match std::mem::replace(&mut self.transaction, Transaction::None) {
             Transaction::Doomed => {
                 memory.rollback();
-                Outcome::Lost
+                Outcome::SessionLost
             }
             Transaction::Decided(outcome) => {
                 memory.rollback();
                 outcome
             }
             Transaction::Committing(submitted) => {
-                self.settle_commit(submitted.commit(), memory).into()
+                self.apply_commit_result(submitted.commit(), memory).into()
             }
             Transaction::None | Transaction::Running => panic!("nothing was asked to commit"),
         };
@@ -434,90 +436,94 @@ impl Station {
         outcome
     }
 
-    fn settle_commit(&mut self, commit: &Commit, memory: &mut impl Pages) -> Answer {
+    fn apply_commit_result(
+        &mut self,
+        commit: &Commit,
+        memory: &mut impl PageMemory,
+    ) -> CommitResult {
         let session = self
             .session
             .as_mut()
             .expect("a commit is answered in its session");
-        session.settled = commit.sequence;
-        match self.cache.answer_alone() {
-            Some(answer) => {
-                match answer {
+        session.acknowledged = commit.sequence;
+        match self.cache.take_sole_result() {
+            Some(result) => {
+                match result {
                     Ok(_) => memory.finish(),
                     Err(_) => memory.rollback(),
                 }
-                answer
+                result
             }
             None => {
-                if canary::strikes(Canary::LoseMerge) {
+                if mutant::triggers(Mutant::LoseMerge) {
                     memory.rollback();
                     let writes = WriteSet::default();
-                    let lost = Commit {
+                    let empty = Commit {
                         writes,
                         ..commit.clone()
                     };
-                    let answer = self.cache.apply(memory, Some(&lost));
-                    return answer.expect("settled before the answer came");
+                    let result = self.cache.apply(memory, Some(&empty));
+                    return result.expect("settled before the answer came");
                 }
                 // What others changed before it goes over its own bytes, which are put there again in their place.
-                match self.cache.answer(commit.sequence) {
+                match self.cache.commit_result(commit.sequence) {
                     Some(Ok(_)) => memory.finish(),
                     _ => memory.rollback(),
                 }
-                let answer = self.cache.apply(memory, Some(commit));
-                answer.expect("settled before the answer came")
+                let result = self.cache.apply(memory, Some(commit));
+                result.expect("settled before the answer came")
             }
         }
     }
 
     /// Ends the running transaction without a trace; also one that has only read.
-    pub fn abort(&mut self, memory: &mut impl Pages) {
-        self.cancel(memory);
+    pub fn abort(&mut self, memory: &mut impl PageMemory) {
+        self.abort_without_trim(memory);
         self.trim(memory);
     }
 
     /// As [`abort`](Self::abort), and keeps every page that the transaction has touched.
-    fn cancel(&mut self, memory: &mut impl Pages) {
+    fn abort_without_trim(&mut self, memory: &mut impl PageMemory) {
         debug_assert!(matches!(
             self.transaction,
             Transaction::Running | Transaction::Doomed
         ));
         memory.rollback();
         self.transaction = Transaction::None;
-        self.missed = None;
+        self.missed_page = None;
     }
 
     /// Gives up the transaction, even while it commits: what becomes of it is never learnt, so the
     /// station must not begin another.
-    pub fn give_up(&mut self, memory: &mut impl Pages) {
+    pub fn abandon_transaction(&mut self, memory: &mut impl PageMemory) {
         memory.rollback();
-        let given_up = std::mem::replace(&mut self.transaction, Transaction::None);
-        if let Transaction::Committing(submitted) = given_up {
-            self.kept.give_up(submitted);
+        let abandoned = std::mem::replace(&mut self.transaction, Transaction::None);
+        if let Transaction::Committing(submitted) = abandoned {
+            self.dirty.abandon(submitted);
         }
     }
 
     /// Says something within the session; what is said without one is said again after a resume.
     fn request(&mut self, request: Request) {
         if let (State::Active, Some(session)) = (self.state, &self.session) {
-            self.out.push(ToLeader::Request(
-                Life::new(session.incarnation, session.generation),
+            self.send_queue.push(ToLeader::Request(
+                IncarnationTag::new(session.incarnation, session.generation),
                 request,
             ));
         }
     }
 
     /// Sends a commit under way, for the first time or again.
-    fn send(&mut self, sequence: CommitSequence) {
+    fn send_commit(&mut self, sequence: CommitSequence) {
         if matches!(self.state, State::Active) {
-            self.out.push_commit(sequence);
+            self.send_queue.push_commit(sequence);
         }
     }
 }
 
 impl Session {
-    fn life(&self) -> Life {
-        Life::new(self.incarnation, self.generation)
+    fn tag(&self) -> IncarnationTag {
+        IncarnationTag::new(self.incarnation, self.generation)
     }
 
     fn new(welcome: &Welcome) -> Self {
@@ -526,10 +532,10 @@ impl Session {
             incarnation: welcome.incarnation,
             term: welcome.term,
             generation: welcome.generation,
-            stream: StreamSequence(0),
+            last_batch: StreamSequence(0),
             through: welcome.through,
             sequence: CommitSequence(0),
-            settled: CommitSequence(0),
+            acknowledged: CommitSequence(0),
             in_flight_max: welcome.in_flight_max.max(1),
         }
     }

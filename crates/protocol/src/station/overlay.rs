@@ -8,11 +8,11 @@ const WORD_BITS: usize = 64;
 
 /// The merged changes; bounded by the pages that they touch.
 #[derive(Debug, Clone, Default, Hash)]
-pub(super) struct Overlay(BTreeMap<PageNumber, Box<Layer>>);
+pub(super) struct Overlay(BTreeMap<PageNumber, Box<PageOverlay>>);
 
 /// The changed bytes of one page, and which they are.
 #[derive(Debug, Clone, Hash)]
-struct Layer {
+struct PageOverlay {
     bytes: PageBytes,
     changed: [u64; PAGE_BYTES / WORD_BITS],
 }
@@ -21,75 +21,75 @@ impl Overlay {
     /// Lays `writes` over what is there.
     pub(super) fn add(&mut self, writes: &WriteSet) {
         for section in writes.sections() {
-            let layer = self.0.entry(section.page()).or_insert_with(|| {
-                Box::new(Layer {
+            let overlay = self.0.entry(section.page()).or_insert_with(|| {
+                Box::new(PageOverlay {
                     bytes: [0; PAGE_BYTES],
                     changed: [0; PAGE_BYTES / WORD_BITS],
                 })
             });
-            for run in section.runs() {
-                let at = usize::from(run.offset);
-                layer.bytes[at..at + run.bytes.len()].copy_from_slice(run.bytes);
-                for byte in at..at + run.bytes.len() {
-                    layer.changed[byte / WORD_BITS] |= 1 << (byte % WORD_BITS);
+            for extent in section.extents() {
+                let offset = usize::from(extent.offset);
+                overlay.bytes[offset..offset + extent.bytes.len()].copy_from_slice(extent.bytes);
+                for byte in offset..offset + extent.bytes.len() {
+                    overlay.changed[byte / WORD_BITS] |= 1 << (byte % WORD_BITS);
                 }
             }
         }
     }
 
     /// Forgets what was changed in `page`.
-    pub(super) fn forget(&mut self, page: PageNumber) {
+    pub(super) fn remove(&mut self, page: PageNumber) {
         self.0.remove(&page);
     }
 
     /// How many pages are changed.
-    pub(super) fn pages(&self) -> usize {
+    pub(super) fn page_count(&self) -> usize {
         self.0.len()
     }
 
-    /// Takes out what was changed in the next `most` of `pages`, which ascend.
+    /// Takes out what was changed in the next `max_pages` of `pages`, which ascend.
     pub(super) fn take(
         &mut self,
         pages: &mut dyn Iterator<Item = PageNumber>,
-        most: usize,
+        max_pages: usize,
     ) -> WriteSet {
         let mut builder = WriteSetBuilder::new();
-        let layers = pages.filter_map(|page| Some((page, self.0.remove(&page)?)));
-        layers
-            .take(most)
-            .for_each(|(page, layer)| layer.write(page, &mut builder));
+        let overlays = pages.filter_map(|page| Some((page, self.0.remove(&page)?)));
+        overlays
+            .take(max_pages)
+            .for_each(|(page, overlay)| overlay.write(page, &mut builder));
         builder.finish()
     }
 
     /// The pages that are changed.
-    pub(super) fn all(&self) -> impl Iterator<Item = PageNumber> {
+    pub(super) fn page_numbers(&self) -> impl Iterator<Item = PageNumber> {
         self.0.keys().copied()
     }
 
     /// The merged changes as one write set.
     pub(super) fn finish(self) -> WriteSet {
         let mut builder = WriteSetBuilder::new();
-        for (page, layer) in self.0 {
-            layer.write(page, &mut builder);
+        for (page, overlay) in self.0 {
+            overlay.write(page, &mut builder);
         }
         builder.finish()
     }
 }
 
-impl Layer {
+impl PageOverlay {
     fn write(&self, page: PageNumber, builder: &mut WriteSetBuilder) {
-        let mut at = 0;
-        while let Some(start) = self.next(at, true) {
-            let end = self.next(start, false).unwrap_or(PAGE_BYTES);
+        let mut offset = 0;
+        while let Some(start) = self.find_next(offset, true) {
+            let end = self.find_next(start, false).unwrap_or(PAGE_BYTES);
             builder.push(page, start, &self.bytes[start..end]);
-            at = end;
+            offset = end;
         }
     }
 
-    /// The first byte from `at` on that is changed, or not, as `changed` says.
-    fn next(&self, at: usize, changed: bool) -> Option<usize> {
-        let mut word = at / WORD_BITS;
-        let mut mask = u64::MAX.checked_shl((at % WORD_BITS) as u32)?;
+    /// The first byte from `offset` on that is changed, or not, as `changed` says.
+    fn find_next(&self, offset: usize, changed: bool) -> Option<usize> {
+        let mut word = offset / WORD_BITS;
+        let mut mask = u64::MAX.checked_shl((offset % WORD_BITS) as u32)?;
         while word < self.changed.len() {
             let bits = if changed {
                 self.changed[word]
@@ -110,29 +110,29 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn lay(page: &mut [u8], writes: &WriteSet) {
-        for run in writes.sections().flat_map(|section| section.runs()) {
-            page[usize::from(run.offset)..][..run.bytes.len()].copy_from_slice(run.bytes);
+    fn apply(page: &mut [u8], writes: &WriteSet) {
+        for extent in writes.sections().flat_map(|section| section.extents()) {
+            page[usize::from(extent.offset)..][..extent.bytes.len()].copy_from_slice(extent.bytes);
         }
     }
 
     proptest! {
         #[test]
-        fn the_merged_change_does_what_the_changes_did(
+        fn merged_writes_equal_sequential_writes(
             writes in prop::collection::vec((0usize..PAGE_BYTES, 1usize..300, 1u8..255), 0..20),
         ) {
             let mut overlay = Overlay::default();
             let (mut one_by_one, mut merged) = (vec![0; PAGE_BYTES], vec![0; PAGE_BYTES]);
-            for (at, length, value) in writes {
-                let length = length.min(PAGE_BYTES - at);
+            for (offset, length, value) in writes {
+                let length = length.min(PAGE_BYTES - offset);
                 let mut builder = WriteSetBuilder::new();
-                builder.push(PageNumber(4), at, &vec![value; length]);
+                builder.push(PageNumber(4), offset, &vec![value; length]);
                 let set = builder.finish();
-                lay(&mut one_by_one, &set);
+                apply(&mut one_by_one, &set);
                 overlay.add(&set);
             }
             let set = overlay.finish();
-            lay(&mut merged, &set);
+            apply(&mut merged, &set);
             prop_assert_eq!(&one_by_one, &merged);
             let changed: usize = set.sections().map(|section| section.payload().len()).sum();
             prop_assert_eq!(changed, merged.iter().filter(|byte| **byte != 0).count());

@@ -1,12 +1,12 @@
 //! The session of a station: opening, resuming, hearing the leader, and starting a new life when
 //! the leader has given up the old one.
 
-use plurix_wire::canary::{self, Canary};
-use plurix_wire::message::insight::StationNumbers;
+use plurix_wire::message::introspection::StationStats;
 use plurix_wire::message::{
-    Batch, Content, Delta, Item, Join, Life, PageRun, Request, Resume, SessionRefusal, ToLeader,
-    ToStation, Welcome,
+    Batch, Delta, IncarnationTag, Join, PageContent, PageRange, Request, Resume, SessionRejection,
+    StreamItem, ToLeader, ToStation, Welcome,
 };
+use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{Generation, Incarnation, PAGE_BYTES, PageNumber, StreamSequence};
 
 use super::cache::Cache;
@@ -17,12 +17,12 @@ use crate::{Span, Time};
 
 /// A station speaks so often in the silence that the leader bears: one word may be late, and lost
 /// with the connection another.
-const WORDS_IN_SILENCE: u64 = 4;
+const HEARTBEATS_PER_TIMEOUT: u64 = 4;
 /// More words than that would cost more than they say.
 const HEARTBEAT_MIN: Span = Span::from_millis(1);
 
 /// A station tells of itself no more often.
-const NUMBERS_EVERY: Span = Span::from_millis(1_000);
+const STATS_INTERVAL: Span = Span::from_millis(1_000);
 
 /// Why a connection to the leader is of no use any more. The caller closes it and connects again.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -49,47 +49,47 @@ impl Station {
             "one connection at a time"
         );
         self.state = State::Opening;
-        (*self.heard, *self.said) = (now, now);
-        self.out.clear();
+        (*self.last_received, *self.last_heartbeat) = (now, now);
+        self.send_queue.clear();
         let message = match &mut self.session {
             None => ToLeader::Join(Join {
-                station: self.number,
+                station: self.preferred_id,
                 observer: self.settings.observer,
                 process: self.settings.process,
-                generation: self.seen.0,
-                seen: self.seen.1,
+                generation: self.last_seen.0,
+                last_seen: self.last_seen.1,
             }),
             Some(session) => {
-                session.stream = StreamSequence(0);
-                let (through, held) = self.cache.cut();
+                session.last_batch = StreamSequence(0);
+                let (through, held) = self.cache.on_disconnect();
                 session.through = through;
                 ToLeader::Resume(Resume {
                     incarnation: session.incarnation,
                     process: self.settings.process,
                     generation: session.generation,
                     through,
-                    pages: PageRun::compact(held),
+                    pages: PageRange::coalesce(held),
                 })
             }
         };
-        self.out.push(message);
+        self.send_queue.push(message);
     }
 
     /// The connection is lost.
     pub fn disconnected(&mut self) {
-        if !matches!(self.state, State::Ended(_)) {
-            self.state = State::Waiting;
+        if !matches!(self.state, State::Rejected(_)) {
+            self.state = State::Disconnected;
         }
-        self.out.clear();
-        self.awaited = PageSet::default();
-        self.forget_held_back();
+        self.send_queue.clear();
+        self.pending_fetches = PageSet::default();
+        self.discard_deferred();
         self.token = Default::default();
     }
 
     /// The refusal that ended the session has passed: it may be opened once more.
     pub fn retry(&mut self) {
-        if matches!(self.state, State::Ended(_)) {
-            self.state = State::Waiting;
+        if matches!(self.state, State::Rejected(_)) {
+            self.state = State::Disconnected;
         }
     }
 
@@ -98,20 +98,20 @@ impl Station {
     /// # Errors
     /// [`StreamError`] if the connection must be given up; nothing of the message was used.
     pub fn handle(&mut self, now: Time, message: ToStation) -> Result<(), StreamError> {
-        *self.heard = now;
+        *self.last_received = now;
         match message {
             ToStation::Welcome(welcome) => self.welcome(welcome),
-            ToStation::Batch(batch) => self.hold_back(batch),
-            ToStation::Refused(refusal) => {
-                self.refused(refusal);
+            ToStation::Batch(batch) => self.handle_batch(batch),
+            ToStation::Rejected(rejection) => {
+                self.handle_rejection(rejection);
                 Ok(())
             }
             ToStation::Status(_)
             | ToStation::Stopping
             | ToStation::Checkpointed(_)
-            | ToStation::RecoveryLine(_)
-            | ToStation::Copies(_)
-            | ToStation::Insight(_) => Err(StreamError::Violation(
+            | ToStation::TeamCheckpoint(_)
+            | ToStation::FollowerPages(_)
+            | ToStation::QueryResponse(_) => Err(StreamError::Violation(
                 "an answer to a question that was not asked",
             )),
         }
@@ -120,31 +120,33 @@ impl Station {
     /// Says that the station is alive, if it has been silent; returns whether the leader has been
     /// silent for too long and the connection must be given up.
     pub fn tick(&mut self, now: Time) -> bool {
-        if matches!(self.state, State::Active) && now.since(*self.said) >= *self.heartbeat {
-            *self.said = now;
+        if matches!(self.state, State::Active)
+            && now.since(*self.last_heartbeat) >= *self.heartbeat_interval
+        {
+            *self.last_heartbeat = now;
             self.request(Request::Heartbeat);
         }
-        let listening = matches!(self.state, State::Active | State::Opening);
-        listening && now.since(*self.heard) > self.settings.silence_max
+        let is_connected = matches!(self.state, State::Active | State::Opening);
+        is_connected && now.since(*self.last_received) > self.settings.leader_timeout
     }
 
     /// Whether the leader should hear what only the station knows of itself: it is told beside a
-    /// heartbeat now and then, by [`tell_numbers`](Self::tell_numbers).
+    /// heartbeat now and then, by [`send_stats`](Self::send_stats).
     #[must_use]
-    pub fn wants_numbers(&self, now: Time) -> bool {
-        matches!(self.state, State::Active) && now.since(*self.told) >= NUMBERS_EVERY
+    pub fn stats_due(&self, now: Time) -> bool {
+        matches!(self.state, State::Active) && now.since(*self.last_stats_report) >= STATS_INTERVAL
     }
 
     /// Tells the leader what only the station knows of itself.
-    pub fn tell_numbers(&mut self, now: Time, numbers: StationNumbers) {
-        *self.told = now;
-        self.request(Request::Numbers(Box::new(numbers)));
+    pub fn send_stats(&mut self, now: Time, stats: StationStats) {
+        *self.last_stats_report = now;
+        self.request(Request::Stats(Box::new(stats)));
     }
 
     /// Restarts the leader's timeout. Call it when a part of a message arrives, or after this
     /// process was suspended.
-    pub fn reset_silence(&mut self, now: Time) {
-        *self.heard = now;
+    pub fn reset_leader_timeout(&mut self, now: Time) {
+        *self.last_received = now;
     }
 
     /// The cluster's failure timeout, as announced by the leader.
@@ -157,11 +159,11 @@ impl Station {
     #[must_use]
     pub fn cluster_view(&self, now: Time) -> ClusterView {
         let session = self.session.as_ref();
-        let session = session.filter(|_| !matches!(self.state, State::Ended(_)));
-        let is_recent = self.silence(now).0 < self.failure_timeout().0 / 2;
+        let session = session.filter(|_| !matches!(self.state, State::Rejected(_)));
+        let is_recent = self.time_since_leader_contact(now).0 < self.failure_timeout().0 / 2;
         ClusterView {
             incarnation: session.map(|session| session.incarnation),
-            members: self.cache.newest_members(),
+            members: self.cache.latest_members(),
             term: session.map(|session| session.term).unwrap_or_default(),
             has_leader: matches!(self.state, State::Active) && is_recent,
         }
@@ -169,33 +171,34 @@ impl Station {
 
     /// How long the leader has been silent.
     #[must_use]
-    pub fn silence(&self, now: Time) -> Span {
-        now.since(*self.heard)
+    pub fn time_since_leader_contact(&self, now: Time) -> Span {
+        now.since(*self.last_received)
     }
 
     /// When [`tick`](Self::tick) is due. Always later than the last call of it, so that who waits
     /// for it does not spin: without a session there is no heartbeat to wait for.
     #[must_use]
     pub fn next_timeout(&self) -> Time {
-        let given_up = *self.heard + self.settings.silence_max + Span(1);
+        let deadline = *self.last_received + self.settings.leader_timeout + Span(1);
         match self.state {
-            State::Active => given_up.min(*self.said + *self.heartbeat),
-            State::Opening => given_up,
-            State::Waiting | State::Ended(_) => Time(u64::MAX),
+            State::Active => deadline.min(*self.last_heartbeat + *self.heartbeat_interval),
+            State::Opening => deadline,
+            State::Disconnected | State::Rejected(_) => Time(u64::MAX),
         }
     }
 
     /// Ends the session in order.
     pub fn leave(&mut self) {
-        self.bring_all_back();
+        self.write_back_all();
         self.request(Request::Leave);
     }
 
     /// Says that it ends the connection and lives on: the host ends it then.
-    pub fn hang_up(&mut self) {
+    pub fn send_disconnect(&mut self) {
         if let Some(session) = &self.session {
-            let life = Life::new(session.incarnation, session.generation);
-            self.out.push(ToLeader::Request(life, Request::HangUp));
+            let tag = IncarnationTag::new(session.incarnation, session.generation);
+            self.send_queue
+                .push(ToLeader::Request(tag, Request::Disconnect));
         }
     }
 
@@ -206,7 +209,7 @@ impl Station {
         // Memory was made for the size that was told first.
         if self
             .heap_bytes
-            .is_some_and(|told| told != welcome.heap_bytes)
+            .is_some_and(|known| known != welcome.heap_bytes)
         {
             return Err(StreamError::Violation("a heap of another size than before"));
         }
@@ -215,59 +218,59 @@ impl Station {
         {
             return Err(StreamError::Violation("welcome for another life"));
         }
-        let borne = Span::from_millis(welcome.silence_ms_max.into());
-        *self.failure_timeout = borne;
-        let often = Span(borne.0 / WORDS_IN_SILENCE).max(HEARTBEAT_MIN);
-        *self.heartbeat = self.settings.heartbeat.min(often);
+        let failure_timeout = Span::from_millis(welcome.failure_timeout_ms.into());
+        *self.failure_timeout = failure_timeout;
+        let interval = Span(failure_timeout.0 / HEARTBEATS_PER_TIMEOUT).max(HEARTBEAT_MIN);
+        *self.heartbeat_interval = self.settings.heartbeat_interval.min(interval);
         self.heap_bytes = Some(welcome.heap_bytes);
         *self.snooping = welcome.snooping;
         self.state = State::Active;
-        self.number = Some(welcome.station);
+        self.preferred_id = Some(welcome.station);
         let queue_bytes_max = self.settings.queue_bytes_max;
         let resumed = self.session.as_ref().map(|session| session.through);
-        self.doubt_durable(welcome.generation, resumed.unwrap_or(self.seen.1));
+        self.clamp_durable(welcome.generation, resumed.unwrap_or(self.last_seen.1));
         match &mut self.session {
             Some(session) => {
-                let goes_on = session.generation == welcome.generation;
+                let same_generation = session.generation == welcome.generation;
                 session.term = welcome.term;
                 session.generation = welcome.generation;
                 session.in_flight_max = welcome.in_flight_max.max(1);
-                match goes_on {
-                    true => self.send_changes_again(),
-                    false => self.kept.begin(&welcome),
+                match same_generation {
+                    true => self.resend_write_backs(),
+                    false => self.dirty.reset(&welcome),
                 }
                 self.cache.resume_members(welcome.members);
-                self.submit_again(welcome.generation);
+                self.resend_commits(welcome.generation);
             }
             None => {
                 self.session = Some(Session::new(&welcome));
-                self.kept.begin(&welcome);
-                let orphans = self.cache.abandon();
+                self.dirty.reset(&welcome);
+                let orphans = self.cache.take_all_pages();
                 self.cache =
                     Cache::new(welcome.through, &welcome.members, orphans, queue_bytes_max);
                 // Nothing was seen in an earlier life: there was none, or it was rolled back.
-                let was_rolled_back = self.seen == Default::default();
-                if was_rolled_back && canary::strikes(Canary::RollbackForgetsCache) {
-                    self.cache.keep_orphans();
+                let was_rolled_back = self.last_seen == Default::default();
+                if was_rolled_back && mutant::triggers(Mutant::RollbackForgetsCache) {
+                    self.cache.adopt_orphans();
                 }
             }
         }
-        self.fetch_missed();
-        self.ask_durable_again();
-        self.ask_to_watch();
+        self.refetch_missed_page();
+        self.resend_durable_request();
+        self.request_watch();
         Ok(())
     }
 
     /// Sends again what the leader has not answered yet.
-    fn submit_again(&mut self, generation: Generation) {
-        let alone = match &mut self.transaction {
+    fn resend_commits(&mut self, generation: Generation) {
+        let current = match &mut self.transaction {
             Transaction::Committing(submitted) => Some(submitted),
             _ => None,
         };
         let mut unanswered = Vec::new();
-        for submitted in alone.into_iter().chain(self.pipeline.submitted_mut()) {
+        for submitted in current.into_iter().chain(self.pipeline.in_flight_mut()) {
             submitted.set_generation(generation);
-            match self.cache.answer(submitted.commit().sequence) {
+            match self.cache.commit_result(submitted.commit().sequence) {
                 None => unanswered.push(submitted.commit().sequence),
                 Some(Ok(_)) => {}
                 // What follows it is refused with it.
@@ -275,84 +278,85 @@ impl Station {
             }
         }
         for sequence in unanswered {
-            self.send(sequence);
+            self.send_commit(sequence);
         }
     }
 
     /// The leader ends the session, or begins none. If it does not know this life any more, the
     /// station begins a new one, and if its number was only ever assigned to it and has been taken,
     /// with another number.
-    fn refused(&mut self, refusal: SessionRefusal) {
-        match refusal {
-            SessionRefusal::UnknownIncarnation | SessionRefusal::RolledBack { .. } => {
-                self.state = State::Waiting;
+    fn handle_rejection(&mut self, rejection: SessionRejection) {
+        match rejection {
+            SessionRejection::UnknownIncarnation | SessionRejection::RolledBack { .. } => {
+                self.state = State::Disconnected;
                 if let Some(session) = self.session.take() {
-                    self.seen = (session.generation, self.cache.cut().0);
+                    self.last_seen = (session.generation, self.cache.on_disconnect().0);
                 }
-                if matches!(refusal, SessionRefusal::RolledBack { .. }) {
-                    self.seen = Default::default();
-                    self.awaits_durable = None;
+                if matches!(rejection, SessionRejection::RolledBack { .. }) {
+                    self.last_seen = Default::default();
+                    self.durable_request = None;
                 }
-                self.awaited = PageSet::default();
-                self.pipeline.end(|sequence| self.cache.answer(sequence));
+                self.pending_fetches = PageSet::default();
+                self.pipeline
+                    .end_incarnation(|sequence| self.cache.commit_result(sequence));
                 self.transaction = match std::mem::replace(&mut self.transaction, Transaction::None)
                 {
-                    Transaction::Running if !canary::strikes(Canary::AcceptOldLife) => {
+                    Transaction::Running if !mutant::triggers(Mutant::AcceptOldIncarnation) => {
                         Transaction::Doomed
                     }
                     Transaction::Committing(submitted) => {
-                        let answer = self.cache.answer(submitted.commit().sequence);
-                        Transaction::Decided(answer.map_or(Outcome::Unknown, Outcome::from))
+                        let result = self.cache.commit_result(submitted.commit().sequence);
+                        Transaction::Decided(result.map_or(Outcome::Unknown, Outcome::from))
                     }
                     other => other,
                 };
             }
-            SessionRefusal::StationTaken(_)
-                if self.settings.station.is_none() && self.number.take().is_some() =>
+            SessionRejection::StationTaken(_)
+                if self.settings.station.is_none() && self.preferred_id.take().is_some() =>
             {
-                self.state = State::Waiting;
+                self.state = State::Disconnected;
             }
-            other => self.state = State::Ended(other),
+            other => self.state = State::Rejected(other),
         }
     }
 
     /// Takes a batch that is next in the stream.
-    pub(super) fn take(&mut self, batch: Batch) -> Result<(), StreamError> {
+    pub(super) fn process_batch(&mut self, batch: Batch) -> Result<(), StreamError> {
         let (State::Active, Some(session)) = (self.state, &mut self.session) else {
             return Err(StreamError::Violation("a batch outside of a session"));
         };
         if batch.term != session.term || batch.generation != session.generation {
             return Ok(()); // From an earlier leadership or heap: changes nothing.
         }
-        if batch.sequence != session.stream.next() {
+        if batch.sequence != session.last_batch.next() {
             return Err(StreamError::Gap {
-                newest: session.stream,
+                newest: session.last_batch,
                 found: batch.sequence,
             });
         }
         if batch.through < session.through {
             return Err(StreamError::Violation("a stream that goes back"));
         }
-        if !is_sound(&batch, |page| self.awaited.contains(page)) {
+        if !is_valid_batch(&batch, |page| self.pending_fetches.contains(page)) {
             return Err(StreamError::Violation(
                 "a page that is none, comes twice, or was not asked for",
             ));
         }
-        (session.stream, session.through) = (batch.sequence, batch.through);
-        self.hear_durable(&batch);
-        self.token.hear(&batch);
+        (session.last_batch, session.through) = (batch.sequence, batch.through);
+        self.update_durable(&batch);
+        self.token.on_batch(&batch);
         for item in &batch.items {
             match item {
-                Item::Page(page) => {
-                    self.awaited.remove(page.page);
+                StreamItem::Page(page) => {
+                    self.pending_fetches.remove(page.page);
                 }
-                item => self.heed(item),
+                item => self.handle_dirty_item(item),
             }
         }
-        let has_told = !batch.items.is_empty();
-        self.cache.arrive(batch);
-        if has_told {
-            self.ask_to_watch();
+        let has_items = !batch.items.is_empty();
+        self.cache.enqueue(batch);
+        if has_items {
+            self.request_watch();
         }
         Ok(())
     }
@@ -366,9 +370,9 @@ impl Station {
 
 /// What decoding cannot tell of a batch: its pages were asked for, are whole, come once, and with
 /// changes of their own.
-fn is_sound(batch: &Batch, is_awaited: impl Fn(PageNumber) -> bool) -> bool {
+fn is_valid_batch(batch: &Batch, is_requested: impl Fn(PageNumber) -> bool) -> bool {
     let pages = batch.items.iter().filter_map(|item| match item {
-        Item::Page(page) => Some(page.page),
+        StreamItem::Page(page) => Some(page.page),
         _ => None,
     });
     let mut pages: Vec<PageNumber> = pages.collect();
@@ -377,15 +381,16 @@ fn is_sound(batch: &Batch, is_awaited: impl Fn(PageNumber) -> bool) -> bool {
         return false;
     }
     batch.items.iter().all(|item| match item {
-        Item::Page(page) => {
-            let whole = match &page.content {
-                Content::Zero => true,
-                Content::Bytes(bytes) => bytes.len() == PAGE_BYTES,
-                Content::Elsewhere(_) => false,
+        StreamItem::Page(page) => {
+            let is_complete = match &page.content {
+                PageContent::Zero => true,
+                PageContent::Bytes(bytes) => bytes.len() == PAGE_BYTES,
+                PageContent::OnFollower(_) => false,
             };
-            let own = |delta: &Delta| delta.writes.sections().all(|s| s.page() == page.page);
+            let is_for_page =
+                |delta: &Delta| delta.writes.sections().all(|s| s.page() == page.page);
             let ordered = page.base <= page.held_from;
-            is_awaited(page.page) && whole && ordered && page.since.iter().all(own)
+            is_requested(page.page) && is_complete && ordered && page.deltas.iter().all(is_for_page)
         }
         _ => true,
     })

@@ -6,16 +6,17 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 
 use plurix_protocol::leader::{Event, Settings};
-use plurix_protocol::station::{Install, Miss, Outcome, Pages, Station};
+use plurix_protocol::station::{InstallPages, Miss, Outcome, PageMemory, Station};
 use plurix_protocol::{ConnectionId, Span, Time, station};
-use plurix_wire::message::{Batch, Item, PageLines, ToLeader, ToStation, Welcome};
-use plurix_wire::record::Record;
+use plurix_wire::message::{Batch, PageCacheLines, StreamItem, ToLeader, ToStation, Welcome};
+use plurix_wire::wal_record::Record;
 use plurix_wire::{
-    Coherence, CommitNumber, Durability, Generation, Incarnation, LineMask, PAGE_BYTES, PageBytes,
-    PageNumber, Section, Snooping, StationCheckpoints, StationId, StreamSequence, Term, WriteSet,
+    CacheLineMask, Coherence, CommitNumber, Durability, Generation, Incarnation, PAGE_BYTES,
+    PageBytes, PageNumber, Section, Snooping, StationCheckpoints, StationId, StreamSequence, Term,
+    WriteSet,
 };
 
-use super::server::{ROOM, Server};
+use super::server::{LOG_SPACE, Server};
 
 pub(crate) const HEAP_BYTES: u64 = 64 * PAGE_BYTES as u64;
 /// More batches than this at one moment mean that the leader never comes to rest.
@@ -25,12 +26,12 @@ const BATCHES_MAX: usize = 5_000;
 struct Channel {
     id: ConnectionId,
     station: usize,
-    up: VecDeque<ToLeader>,
-    down: VecDeque<ToStation>,
+    to_leader: VecDeque<ToLeader>,
+    to_station: VecDeque<ToStation>,
     leader_open: bool,
     station_open: bool,
     /// Its end proves that the station's process is dead.
-    died: bool,
+    process_exited: bool,
 }
 
 /// See the module's text. Stations may be part of something else that is theirs.
@@ -39,7 +40,7 @@ pub(crate) struct Cluster<S = Station> {
     pub(crate) stations: Vec<S>,
     /// Pages of those that have [joined](Cluster::join).
     pub(crate) memories: Vec<Memory>,
-    /// What is sent to these stations arrives when it is [handed over](Cluster::hand_over).
+    /// What is sent to these stations arrives when it is [handed over](Cluster::deliver_queued).
     pub(crate) slow: Vec<bool>,
     channels: Vec<Channel>,
     connections: u64,
@@ -47,7 +48,7 @@ pub(crate) struct Cluster<S = Station> {
 
 impl<S: BorrowMut<Station>> Cluster<S> {
     /// A leader of an empty heap, without stations.
-    pub(crate) fn of(settings: Settings) -> Self {
+    pub(crate) fn with_settings(settings: Settings) -> Self {
         Self {
             server: Server::new(settings),
             stations: Vec::new(),
@@ -73,11 +74,11 @@ impl<S: BorrowMut<Station>> Cluster<S> {
         self.channels.push(Channel {
             id: ConnectionId(self.connections),
             station: index,
-            up: VecDeque::new(),
-            down: VecDeque::new(),
+            to_leader: VecDeque::new(),
+            to_station: VecDeque::new(),
             leader_open: true,
             station_open: true,
-            died: false,
+            process_exited: false,
         });
         self.connections += 1;
         let now = self.server.now;
@@ -85,14 +86,14 @@ impl<S: BorrowMut<Station>> Cluster<S> {
     }
 
     /// A station closes its end, or dies; what it has said may be lost.
-    pub(crate) fn hang_up(&mut self, index: usize, is_lossy: bool, died: bool) {
+    pub(crate) fn close_station_end(&mut self, index: usize, is_lossy: bool, process_exited: bool) {
         let Some(channel) = self.channel(index) else {
             return;
         };
-        (channel.station_open, channel.died) = (false, died);
-        channel.down.clear();
+        (channel.station_open, channel.process_exited) = (false, process_exited);
+        channel.to_station.clear();
         if is_lossy {
-            channel.up.clear();
+            channel.to_leader.clear();
         }
         self.stations[index].borrow_mut().disconnected();
     }
@@ -104,77 +105,84 @@ impl<S: BorrowMut<Station>> Cluster<S> {
         term: Term,
         generation: Option<Generation>,
     ) {
-        self.server.start_on(log, term, generation);
+        self.server.restart_from_log(log, term, generation);
         for channel in &mut self.channels {
             channel.leader_open = false;
         }
     }
 
-    /// Sends what a station has to say; `watch` sees it.
-    pub(crate) fn say(&mut self, index: usize, mut watch: impl FnMut(&mut S, &ToLeader)) {
+    /// Sends what a station has to say; `inspect` sees it.
+    pub(crate) fn send_from_station(
+        &mut self,
+        index: usize,
+        mut inspect: impl FnMut(&mut S, &ToLeader),
+    ) {
         let mut channels = self.channels.iter_mut();
         let channel = channels.find(|channel| channel.station == index && channel.station_open);
         let station = &mut self.stations[index];
         if let Some(channel) = channel {
             while let Some(message) = station.borrow_mut().poll().cloned() {
-                watch(station, &message);
-                channel.up.push_back(message);
+                inspect(station, &message);
+                channel.to_leader.push_back(message);
             }
         }
     }
 
     /// One message of a station, on its oldest connection, or the end of that, reaches the leader.
-    pub(crate) fn deliver_up(&mut self, index: usize) -> bool {
+    pub(crate) fn deliver_to_leader(&mut self, index: usize) -> bool {
         let mut channels = self.channels.iter_mut();
         let Some(channel) = channels.find(|c| c.station == index && c.leader_open) else {
             return false;
         };
         let connection = channel.id;
-        let event = match channel.up.pop_front() {
+        let event = match channel.to_leader.pop_front() {
             Some(message) => Event::Message(connection, message),
             None if channel.station_open => return false,
             None => {
                 channel.leader_open = false;
-                let died = channel.died;
-                Event::Closed { connection, died }
+                let process_exited = channel.process_exited;
+                Event::Closed {
+                    connection,
+                    process_exited,
+                }
             }
         };
-        self.tell(event);
+        self.handle_event(event);
         true
     }
 
     /// One message for a station, or the end of its connection, arrives there.
-    pub(crate) fn deliver_down(&mut self, index: usize) -> bool {
+    pub(crate) fn deliver_to_station(&mut self, index: usize) -> bool {
         let now = self.server.now;
         let Some(channel) = self.channel(index) else {
             return false;
         };
-        match channel.down.pop_front() {
+        match channel.to_station.pop_front() {
             Some(message) => {
-                let heard = self.stations[index].borrow_mut().handle(now, message);
-                heard.expect("an honest leader makes sense");
+                let result = self.stations[index].borrow_mut().handle(now, message);
+                result.expect("an honest leader makes sense");
             }
             None if channel.leader_open => return false,
-            None => self.hang_up(index, true, false),
+            None => self.close_station_end(index, true, false),
         }
         true
     }
 
     /// Something happens to the leader.
-    pub(crate) fn tell(&mut self, event: Event) {
-        self.server.handle(Event::Room(ROOM));
+    pub(crate) fn handle_event(&mut self, event: Event) {
+        self.server.handle(Event::LogSpace(LOG_SPACE));
         self.server.handle(event);
-        self.post();
+        self.route_messages();
     }
 
     /// What the leader has sent is on its way.
-    fn post(&mut self) {
-        self.server.carry_out();
+    fn route_messages(&mut self) {
+        self.server.run_commands();
         let (sent, closed) = self.server.take_sent();
         for (connection, message) in sent {
             let mut channels = self.channels.iter_mut();
             if let Some(channel) = channels.find(|c| c.id == connection && c.station_open) {
-                channel.down.push_back(message);
+                channel.to_station.push_back(message);
             }
         }
         for channel in &mut self.channels {
@@ -185,10 +193,10 @@ impl<S: BorrowMut<Station>> Cluster<S> {
 
     /// The leader sends all batches that are due.
     pub(crate) fn flush(&mut self) {
-        self.post();
+        self.route_messages();
         let flushed = (0..BATCHES_MAX).any(|_| !self.server.send_batch());
         assert!(flushed, "the leader has ever more to send at one moment");
-        self.post();
+        self.route_messages();
     }
 
     /// Carries messages both ways until nothing is left to say.
@@ -196,14 +204,14 @@ impl<S: BorrowMut<Station>> Cluster<S> {
         let mut is_quiet = false;
         while !std::mem::replace(&mut is_quiet, true) {
             for index in 0..self.stations.len() {
-                self.say(index, |_, _| {});
-                while self.deliver_up(index) {
+                self.send_from_station(index, |_, _| {});
+                while self.deliver_to_leader(index) {
                     is_quiet = false;
                 }
             }
             self.flush();
             for index in 0..self.stations.len() {
-                while !self.slow[index] && self.deliver_down(index) {
+                while !self.slow[index] && self.deliver_to_station(index) {
                     is_quiet = false;
                 }
             }
@@ -216,7 +224,7 @@ impl Cluster {
     pub(crate) fn new(count: usize, adjust: impl FnOnce(&mut Settings)) -> Self {
         let mut settings = Settings::new(HEAP_BYTES, Durability::Memory);
         adjust(&mut settings);
-        let mut cluster = Self::of(settings);
+        let mut cluster = Self::with_settings(settings);
         (0..count).for_each(|_| cluster.join(station::Settings::default()));
         cluster
     }
@@ -231,13 +239,13 @@ impl Cluster {
     }
 
     /// Nobody hears of a station for longer than the leader puts up with; the others live on.
-    pub(crate) fn silence(&mut self, index: usize) {
+    pub(crate) fn expire_session(&mut self, index: usize) {
         self.close(index, false);
-        let resume_max = Settings::new(HEAP_BYTES, Durability::Memory).resume_max;
+        let resume_max = Settings::new(HEAP_BYTES, Durability::Memory).resume_timeout;
         let end = self.server.now + resume_max + Span(1);
         while self.server.now <= end {
-            self.pass(self.server.now);
-            self.pass(
+            self.advance_to(self.server.now);
+            self.advance_to(
                 self.server
                     .leader
                     .next_timeout()
@@ -247,12 +255,12 @@ impl Cluster {
     }
 
     /// It is `now`: everybody looks at the clock.
-    pub(crate) fn pass(&mut self, now: Time) {
+    pub(crate) fn advance_to(&mut self, now: Time) {
         self.server.now = now;
         for station in &mut self.stations {
             station.tick(now);
         }
-        self.tell(Event::Tick);
+        self.handle_event(Event::Tick);
         self.run();
     }
 
@@ -265,41 +273,42 @@ impl Cluster {
     }
 
     /// The leader hears of the end of a station's connection.
-    pub(crate) fn close(&mut self, index: usize, died: bool) {
-        self.hang_up(index, true, died);
-        self.deliver_up(index);
+    pub(crate) fn close(&mut self, index: usize, process_exited: bool) {
+        self.close_station_end(index, true, process_exited);
+        self.deliver_to_leader(index);
     }
 
     /// Lets so much time pass that what nobody waits for is sent too.
-    pub(crate) fn settle(&mut self) {
+    pub(crate) fn flush_delayed(&mut self) {
         for _ in 0..4 {
             self.server.now = self.server.leader.next_timeout().max(self.server.now);
-            self.tell(Event::Tick);
+            self.handle_event(Event::Tick);
             self.run();
         }
     }
 
     /// Messages that wait for a slow station.
-    pub(crate) fn waiting(&mut self, index: usize) -> usize {
-        self.channel(index).map_or(0, |channel| channel.down.len())
+    pub(crate) fn queued_messages(&mut self, index: usize) -> usize {
+        self.channel(index)
+            .map_or(0, |channel| channel.to_station.len())
     }
 
     /// Takes the first message that waits for a slow station.
-    pub(crate) fn take_waiting(&mut self, index: usize) -> Option<ToStation> {
-        self.channel(index)?.down.pop_front()
+    pub(crate) fn pop_queued(&mut self, index: usize) -> Option<ToStation> {
+        self.channel(index)?.to_station.pop_front()
     }
 
     /// The slow connection of a station hands over its first `count` messages.
-    pub(crate) fn hand_over(&mut self, index: usize, count: usize) {
+    pub(crate) fn deliver_queued(&mut self, index: usize, count: usize) {
         assert!(
-            (0..count).all(|_| self.deliver_down(index)),
+            (0..count).all(|_| self.deliver_to_station(index)),
             "they are there"
         );
     }
 
     pub(crate) fn begin(&mut self, index: usize) -> CommitNumber {
-        let begun = self.stations[index].begin(&mut self.memories[index]);
-        begun.expect("a member")
+        let snapshot = self.stations[index].begin(&mut self.memories[index]);
+        snapshot.expect("a member")
     }
 
     pub(crate) fn abort(&mut self, index: usize) {
@@ -307,17 +316,17 @@ impl Cluster {
     }
 
     /// The disk has everything through this commit.
-    pub(crate) fn on_disk(&mut self, number: u64) {
-        self.tell(Event::Durable(CommitNumber(number)));
+    pub(crate) fn mark_durable(&mut self, number: u64) {
+        self.handle_event(Event::Durable(CommitNumber(number)));
         self.run();
     }
 
     /// A whole transaction that writes one byte blindly.
     pub(crate) fn write(&mut self, index: usize, page: u32, value: u8) -> Outcome {
         self.begin(index);
-        self.stations[index].commit(Vec::new(), byte(page, value));
+        self.stations[index].commit(Vec::new(), write_byte(page, value));
         self.run();
-        self.stations[index].settle(&mut self.memories[index])
+        self.stations[index].finish_commit(&mut self.memories[index])
     }
 
     /// Has the running transaction's page in memory.
@@ -335,9 +344,9 @@ impl Cluster {
 pub(crate) struct Memory(RefCell<BTreeMap<PageNumber, Box<PageBytes>>>);
 
 impl Memory {
-    pub(crate) fn byte(&self, page: u32, at: usize) -> Option<u8> {
+    pub(crate) fn byte(&self, page: u32, offset: usize) -> Option<u8> {
         let pages = self.0.borrow();
-        pages.get(&PageNumber(page)).map(|bytes| bytes[at])
+        pages.get(&PageNumber(page)).map(|bytes| bytes[offset])
     }
 
     pub(crate) fn pages(&self) -> usize {
@@ -345,7 +354,7 @@ impl Memory {
     }
 }
 
-impl Install for Memory {
+impl InstallPages for Memory {
     fn install(&self, page: PageNumber, bytes: &PageBytes) {
         let before = self.0.borrow_mut().insert(page, Box::new(*bytes));
         assert!(before.is_none(), "only an absent page is installed");
@@ -356,7 +365,7 @@ impl Install for Memory {
     }
 }
 
-impl Pages for Memory {
+impl PageMemory for Memory {
     fn apply(&mut self, section: &Section<'_>) {
         let mut pages = self.0.borrow_mut();
         section.apply(pages.get_mut(&section.page()).expect("a present page"));
@@ -368,8 +377,8 @@ impl Pages for Memory {
     }
 
     /// The first ones: nobody keeps a record of what is used.
-    fn unused(&mut self, most: usize) -> Vec<PageNumber> {
-        self.0.borrow().keys().copied().take(most).collect()
+    fn eviction_candidates(&mut self, max_pages: usize) -> Vec<PageNumber> {
+        self.0.borrow().keys().copied().take(max_pages).collect()
     }
 
     fn finish(&mut self) {}
@@ -378,13 +387,13 @@ impl Pages for Memory {
 }
 
 /// The write set that puts `value` at the start of `page`.
-pub(crate) fn byte(page: u32, value: u8) -> WriteSet {
-    WriteSet::of(PageNumber(page), 0, &[value])
+pub(crate) fn write_byte(page: u32, value: u8) -> WriteSet {
+    WriteSet::single(PageNumber(page), 0, &[value])
 }
 
 /// The first line of `page`, as read.
-pub(crate) fn line(page: u32) -> Vec<PageLines> {
-    vec![PageLines::new(PageNumber(page), LineMask(1))]
+pub(crate) fn read_first_cache_line(page: u32) -> Vec<PageCacheLines> {
+    vec![PageCacheLines::new(PageNumber(page), CacheLineMask(1))]
 }
 
 /// How a leader begins the session of station 1, at this commit.
@@ -396,18 +405,18 @@ pub(crate) fn welcome(through: u64) -> Welcome {
         generation: Generation(0),
         through: CommitNumber(through),
         heap_bytes: HEAP_BYTES,
-        silence_ms_max: 1000,
+        failure_timeout_ms: 1000,
         in_flight_max: 64,
         coherence: Coherence::Update,
         station_checkpoints: StationCheckpoints::default(),
         snooping: Snooping::Off,
-        whole_through: CommitNumber(0),
+        written_back_through: CommitNumber(0),
         members: Vec::new(),
     }
 }
 
 /// A group of one batch, complete through this commit.
-pub(crate) fn batch(sequence: u64, through: u64, items: Vec<Item>) -> Batch {
+pub(crate) fn batch(sequence: u64, through: u64, items: Vec<StreamItem>) -> Batch {
     Batch {
         term: Term(1),
         generation: Generation(0),

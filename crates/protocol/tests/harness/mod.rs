@@ -3,11 +3,11 @@
 //!
 //! - `server`: a leader and what its driver does.
 //! - `cluster`: a leader and stations, joined by channels.
-//! - `team`: the stations of a team on such channels, with `sketch`, a view of weak pages in plain memory.
+//! - `team`: the stations of a team on such channels, with `mock_view`, a view of weak pages in plain memory.
 
 #![allow(dead_code, reason = "each of them uses its share")]
 
 pub(crate) mod cluster;
+pub(crate) mod mock_view;
 pub(crate) mod server;
-pub(crate) mod sketch;
 pub(crate) mod team;

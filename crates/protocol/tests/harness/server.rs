@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use plurix_protocol::leader::{CheckpointSettings, Command, Event, Leader, ReplayError, Settings};
 use plurix_protocol::{ConnectionId, Span, Time};
-use plurix_wire::line_pages::StagedLine;
 use plurix_wire::message::{
-    Commit, Item, Join, Life, PageRun, Request, Resume, ToLeader, ToStation,
+    Commit, IncarnationTag, Join, PageRange, Request, Resume, StreamItem, ToLeader, ToStation,
 };
-use plurix_wire::record::{Body, Record, Stamp};
+use plurix_wire::team_checkpoint_pages::StagedTeamCheckpoint;
+use plurix_wire::wal_record::{Body, Record, Stamp};
 use plurix_wire::{
     CheckpointStrategy, CommitNumber, CommitSequence, Durability, Generation, PAGE_BYTES,
     PageBytes, PageNumber, Term, WriteSetBuilder,
@@ -22,8 +22,8 @@ pub(crate) type Heap = BTreeMap<u32, PageBytes>;
 
 /// A checkpoint that is being taken.
 #[derive(Debug)]
-pub(crate) struct Running {
-    pub(crate) cut: Stamp,
+pub(crate) struct RunningCheckpoint {
+    pub(crate) position: Stamp,
     pub(crate) state: Vec<u8>,
     pub(crate) strategy: CheckpointStrategy,
     /// The heap at the cut, and the log up to it.
@@ -37,14 +37,14 @@ pub(crate) struct Running {
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) connection: ConnectionId,
-    pub(crate) life: Life,
+    pub(crate) tag: IncarnationTag,
     pub(crate) sequence: CommitSequence,
     pub(crate) acknowledged: CommitSequence,
-    pub(crate) last: Option<(Commit, CommitNumber)>,
+    pub(crate) last_commit: Option<(Commit, CommitNumber)>,
 }
 
 /// The log has room for so many bytes, unless a test says otherwise.
-pub(crate) const ROOM: u64 = 1 << 20;
+pub(crate) const LOG_SPACE: u64 = 1 << 20;
 
 /// See the module's text.
 pub(crate) struct Server {
@@ -72,8 +72,8 @@ pub(crate) struct Server {
     pub(crate) log: Vec<Record>,
     pub(crate) heap: Heap,
     /// What the log has of a recovery line that is not complete.
-    staged: StagedLine,
-    pub(crate) running: Option<Running>,
+    staged: StagedTeamCheckpoint,
+    pub(crate) running: Option<RunningCheckpoint>,
     pub(crate) sessions: Vec<Session>,
     pub(crate) connections: u64,
 }
@@ -98,12 +98,12 @@ impl Server {
             loss: None,
             log: Vec::new(),
             heap: Heap::new(),
-            staged: StagedLine::default(),
+            staged: StagedTeamCheckpoint::default(),
             running: None,
             sessions: Vec::new(),
             connections: 0,
         };
-        server.handle(Event::Room(ROOM));
+        server.handle(Event::LogSpace(LOG_SPACE));
         server
     }
 
@@ -115,21 +115,26 @@ impl Server {
     }
 
     /// The next process, on this log.
-    pub(crate) fn start_on(&mut self, log: &[Record], term: Term, generation: Option<Generation>) {
+    pub(crate) fn restart_from_log(
+        &mut self,
+        log: &[Record],
+        term: Term,
+        generation: Option<Generation>,
+    ) {
         self.leader = Leader::new(self.settings.clone());
         replay(&mut self.leader, log);
         self.log = Vec::new();
         self.leader.start(self.now, term, generation);
-        self.carry_out();
+        self.run_commands();
     }
 
     pub(crate) fn handle(&mut self, event: Event) {
         self.leader.handle(self.now, event);
-        self.carry_out();
+        self.run_commands();
     }
 
     /// Does what a driver does.
-    pub(crate) fn carry_out(&mut self) {
+    pub(crate) fn run_commands(&mut self) {
         while let Some(command) = self.leader.poll() {
             match command {
                 Command::Append(record) => self.append(record),
@@ -141,16 +146,16 @@ impl Server {
                     }
                 }
                 Command::BeginCheckpoint {
-                    cut,
+                    position,
                     state,
                     strategy,
                     ..
                 } => {
                     assert!(self.running.is_none(), "one checkpoint at a time");
                     let newest = self.log.last().map(|record| record.stamp);
-                    assert_eq!(newest, Some(cut), "the cut is the end of the log");
-                    self.running = Some(Running {
-                        cut,
+                    assert_eq!(newest, Some(position), "the cut is the end of the log");
+                    self.running = Some(RunningCheckpoint {
+                        position,
                         state,
                         strategy,
                         heap: self.heap.clone(),
@@ -161,8 +166,8 @@ impl Server {
                 }
                 Command::Send(connection, message) => self.sent.push((connection, message)),
                 Command::Close { connection } => self.closed.push(connection),
-                Command::Sync => self.syncs = (self.syncs.0 + 1, self.leader.number()),
-                Command::GoBack | Command::Undone { .. } => self.loss = Some(command),
+                Command::Sync => self.syncs = (self.syncs.0 + 1, self.leader.last_commit()),
+                Command::RollBack | Command::CommitsLost { .. } => self.loss = Some(command),
                 _ => {}
             }
         }
@@ -175,15 +180,15 @@ impl Server {
                     section.apply(self.heap.entry(section.page().0).or_insert(ZERO));
                 }
             }
-            Body::LinePages {
+            Body::TeamCheckpointChunk {
                 team,
-                piece,
+                chunk,
                 writes,
-            } => self.staged.add(*team, *piece, writes),
-            Body::RecoveryLine { team, pieces, .. } => {
-                let pages = self.staged.take(*team, *pieces);
+            } => self.staged.add(*team, *chunk, writes),
+            Body::TeamCheckpoint { team, chunks, .. } => {
+                let pages = self.staged.take(*team, *chunks);
                 let pages = pages.expect("the log has all pages of a line before it");
-                let pages = pages.each().map(|(page, bytes)| (page.0, bytes));
+                let pages = pages.iter().map(|(page, bytes)| (page.0, bytes));
                 self.heap.extend(pages);
             }
             _ => {}
@@ -198,29 +203,33 @@ impl Server {
     }
 
     /// What was sent on a connection since this was last asked.
-    pub(crate) fn heard(&mut self, connection: ConnectionId) -> Vec<ToStation> {
-        let heard = self.sent.extract_if(.., |(to, _)| *to == connection);
-        heard.map(|(_, message)| message).collect()
+    pub(crate) fn take_sent_on(&mut self, connection: ConnectionId) -> Vec<ToStation> {
+        let messages = self.sent.extract_if(.., |(to, _)| *to == connection);
+        messages.map(|(_, message)| message).collect()
     }
 
     /// One of the pages that were asked for is there.
-    pub(crate) fn load(&mut self, which: usize) {
-        let (page, bytes) = self.loads.remove(which);
+    pub(crate) fn load(&mut self, index: usize) {
+        let (page, bytes) = self.loads.remove(index);
         self.loaded += 1;
         self.leader.handle(self.now, Event::Loaded { page, bytes });
     }
 
     /// Something arrives on a connection; returns what is sent there at once.
-    pub(crate) fn say(&mut self, connection: ConnectionId, message: ToLeader) -> Vec<ToStation> {
+    pub(crate) fn exchange(
+        &mut self,
+        connection: ConnectionId,
+        message: ToLeader,
+    ) -> Vec<ToStation> {
         self.handle(Event::Message(connection, message));
-        self.heard(connection)
+        self.take_sent_on(connection)
     }
 
     pub(crate) fn request(&mut self, session: usize, request: Request) {
         let Session {
-            connection, life, ..
+            connection, tag, ..
         } = self.sessions[session];
-        self.say(connection, ToLeader::Request(life, request));
+        self.exchange(connection, ToLeader::Request(tag, request));
     }
 
     /// Sends the next batch that is due; returns whether there may be more.
@@ -234,11 +243,11 @@ impl Server {
     }
 
     /// What the leader tells all stations, by connection.
-    pub(crate) fn batches(&mut self) -> Vec<(ConnectionId, Item)> {
+    pub(crate) fn batches(&mut self) -> Vec<(ConnectionId, StreamItem)> {
         let mut loaded = None;
         while loaded.replace(self.loaded) != Some(self.loaded) {
             while self.send_batch() {}
-            self.carry_out();
+            self.run_commands();
         }
         let mut items = Vec::new();
         for (connection, message) in self.take_sent().0 {
@@ -260,31 +269,31 @@ impl Server {
             generation: self.leader.generation(),
             ..Join::default()
         };
-        let said = self.say(connection, ToLeader::Join(join));
-        let Some(ToStation::Welcome(welcome)) = said.first() else {
-            panic!("{said:?}");
+        let replies = self.exchange(connection, ToLeader::Join(join));
+        let Some(ToStation::Welcome(welcome)) = replies.first() else {
+            panic!("{replies:?}");
         };
         self.sessions.push(Session {
             connection,
-            life: Life::new(welcome.incarnation, welcome.generation),
+            tag: IncarnationTag::new(welcome.incarnation, welcome.generation),
             sequence: CommitSequence(0),
             acknowledged: CommitSequence(0),
-            last: None,
+            last_commit: None,
         });
     }
 
-    pub(crate) fn commit(&mut self, session: usize, page: u32, at: usize, bytes: &[u8]) {
-        let number = self.leader.number();
-        self.write(session, page, at, bytes);
-        assert_eq!(self.leader.number(), number.next());
+    pub(crate) fn commit(&mut self, session: usize, page: u32, offset: usize, bytes: &[u8]) {
+        let number = self.leader.last_commit();
+        self.write(session, page, offset, bytes);
+        assert_eq!(self.leader.last_commit(), number.next());
     }
 
     /// Sends a commit, which may have to wait for its page.
-    pub(crate) fn write(&mut self, session: usize, page: u32, at: usize, bytes: &[u8]) {
-        self.handle(Event::Room(ROOM));
+    pub(crate) fn write(&mut self, session: usize, page: u32, offset: usize, bytes: &[u8]) {
+        self.handle(Event::LogSpace(LOG_SPACE));
         let mut builder = WriteSetBuilder::new();
-        builder.push(PageNumber(page), at, bytes);
-        let number = self.leader.number();
+        builder.push(PageNumber(page), offset, bytes);
+        let number = self.leader.last_commit();
         let station = &mut self.sessions[session];
         station.sequence.0 += 1;
         if station.sequence.0.is_multiple_of(3) {
@@ -295,41 +304,45 @@ impl Server {
             acknowledged: station.acknowledged,
             snapshot: number,
             follows: None,
-            kept: Vec::new(),
+            dirty: Vec::new(),
             reads: Vec::new(),
             writes: builder.finish(),
         };
-        station.last = Some((commit.clone(), number.next()));
+        station.last_commit = Some((commit.clone(), number.next()));
         self.request(session, Request::Commit(commit));
     }
 
     /// Sends the last commit of a session again, which must be answered as the first time.
-    pub(crate) fn retry(&mut self, session: usize) {
-        let Some((commit, number)) = self.sessions[session].last.clone() else {
+    pub(crate) fn resend_last_commit(&mut self, session: usize) {
+        let Some((commit, number)) = self.sessions[session].last_commit.clone() else {
             return;
         };
         let (connection, sequence) = (self.sessions[session].connection, commit.sequence);
-        let newest = self.leader.number();
+        let newest = self.leader.last_commit();
         self.batches();
         self.request(session, Request::Commit(commit));
-        assert_eq!(self.leader.number(), newest, "no commit happens twice");
-        let expected = (connection, Item::Committed { sequence, number });
+        assert_eq!(self.leader.last_commit(), newest, "no commit happens twice");
+        let expected = (connection, StreamItem::Committed { sequence, number });
         assert!(self.batches().contains(&expected), "{expected:?}");
     }
 
-    pub(crate) fn collect(&mut self, room: usize) {
-        let collected = self.leader.collect(self.now, room);
-        self.carry_out();
+    pub(crate) fn collect(&mut self, max_pages: usize) {
+        let collected = self.leader.collect(self.now, max_pages);
+        self.run_commands();
         let Some((pages, is_last)) = collected else {
             return;
         };
-        assert!(pages.len() <= room);
+        assert!(pages.len() <= max_pages);
         let running = self.running.as_mut().expect("a checkpoint is collected");
         for (page, bytes) in pages {
-            let at_cut = running.heap.get(&page.0);
-            assert!(at_cut == Some(&*bytes), "page {} is not of the cut", page.0);
-            let twice = running.collected.insert(page.0, *bytes);
-            assert!(twice.is_none(), "page {} comes twice", page.0);
+            let expected = running.heap.get(&page.0);
+            assert!(
+                expected == Some(&*bytes),
+                "page {} is not of the cut",
+                page.0
+            );
+            let duplicate = running.collected.insert(page.0, *bytes);
+            assert!(duplicate.is_none(), "page {} comes twice", page.0);
         }
         running.is_complete = is_last;
         if is_last {
@@ -354,7 +367,7 @@ impl Server {
     }
 
     /// The image is on disk, or not; returns whether one was being written.
-    pub(crate) fn finish(&mut self, succeeds: bool) -> bool {
+    pub(crate) fn finish_checkpoint(&mut self, succeeds: bool) -> bool {
         let is_complete = self
             .running
             .as_ref()
@@ -367,11 +380,11 @@ impl Server {
         };
         if succeeds {
             self.stored.extend(running.collected);
-            self.durable = Some((running.cut, running.state, running.records));
+            self.durable = Some((running.position, running.state, running.records));
             self.handle(Event::Checkpointed);
         } else {
             self.handle(Event::CheckpointFailed {
-                why: "it was meant to".to_owned(),
+                reason: "it was meant to".to_owned(),
             });
         }
         true
@@ -381,14 +394,16 @@ impl Server {
     pub(crate) fn recovered(&self) -> Leader {
         let mut leader = Leader::new(self.settings.clone());
         let mut from = 0;
-        if let Some((cut, state, records)) = &self.durable {
+        if let Some((position, state, records)) = &self.durable {
             let pages = self.stored.keys().map(|page| PageNumber(*page));
-            leader.start_from(*cut, state, pages).expect("it is whole");
+            leader
+                .start_from(*position, state, pages)
+                .expect("it is whole");
             from = *records;
         }
         for record in &self.log[from..] {
             let read = |page| Ok::<_, ReplayError>(read(&self.stored, page));
-            leader.replay_from(record, read).expect("it is in order");
+            leader.replay_with(record, read).expect("it is in order");
         }
         leader
     }
@@ -397,19 +412,23 @@ impl Server {
     pub(crate) fn restart(&mut self, rolls_back: bool) {
         self.running = None;
         self.loads.clear();
-        let mut whole = Leader::new(self.settings.clone());
-        replay(&mut whole, &self.log);
+        let mut replayed = Leader::new(self.settings.clone());
+        replay(&mut replayed, &self.log);
         let term = Term(self.leader.term().0 + 1);
         let next = rolls_back.then(|| self.leader.generation().next());
         let mut recovered = self.recovered();
-        let states = [&mut whole, &mut recovered].map(|leader| {
+        let states = [&mut replayed, &mut recovered].map(|leader| {
             leader.start(self.now, term, next);
-            (leader.generation(), leader.number(), leader.encode_state())
+            (
+                leader.generation(),
+                leader.last_commit(),
+                leader.encode_state(),
+            )
         });
         assert_eq!(states[0], states[1], "members, outcomes and generations");
         self.leader = self.recovered();
         self.leader.start(self.now, term, next);
-        self.handle(Event::Room(ROOM));
+        self.handle(Event::LogSpace(LOG_SPACE));
         if rolls_back {
             self.sessions.clear();
             self.join();
@@ -417,31 +436,31 @@ impl Server {
         }
         for session in 0..self.sessions.len() {
             self.resume(session, CommitNumber(0), Vec::new());
-            self.retry(session);
+            self.resend_last_commit(session);
         }
     }
 
     /// A member comes back on a new connection.
-    pub(crate) fn resume(&mut self, session: usize, through: CommitNumber, pages: Vec<PageRun>) {
+    pub(crate) fn resume(&mut self, session: usize, through: CommitNumber, pages: Vec<PageRange>) {
         let connection = self.connect();
         let station = &mut self.sessions[session];
         station.connection = connection;
         let resume = ToLeader::Resume(Resume {
             process: 0,
-            incarnation: station.life.incarnation,
-            generation: station.life.generation,
+            incarnation: station.tag.incarnation,
+            generation: station.tag.generation,
             through,
             pages,
         });
-        let said = self.say(connection, resume);
-        let is_welcome = matches!(said.first(), Some(ToStation::Welcome(_)));
-        assert!(is_welcome, "{said:?}");
+        let replies = self.exchange(connection, resume);
+        let is_welcome = matches!(replies.first(), Some(ToStation::Welcome(_)));
+        assert!(is_welcome, "{replies:?}");
     }
 
     /// The newest bytes of a page.
     pub(crate) fn page(&self, page: u32) -> PageBytes {
         let read = |page| read(&self.stored, page);
-        let found = self.leader.page_from(PageNumber(page), read);
+        let found = self.leader.page_with(PageNumber(page), read);
         found.as_deref().copied().unwrap_or(ZERO)
     }
 
@@ -463,7 +482,7 @@ pub(crate) fn replay(leader: &mut Leader, records: &[Record]) {
 }
 
 /// Somebody asks for a checkpoint, and does not stay for the answer.
-pub(crate) fn wanted() -> Event {
+pub(crate) fn checkpoint_request() -> Event {
     Event::Message(ConnectionId(u64::MAX), ToLeader::Checkpoint)
 }
 
@@ -479,7 +498,7 @@ pub(crate) fn settings(strategy: CheckpointStrategy) -> Settings {
     settings.recent_pages = 16;
     settings.checkpoint = Some(CheckpointSettings {
         strategy,
-        every: Span::from_millis(50),
+        interval: Span::from_millis(50),
         changed_bytes: 200 * PAGE_BYTES as u64,
     });
     settings

@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use plurix_protocol::Time;
-use plurix_protocol::team::{Access, Boundary, Command, Peer, Placement, Settings};
-use plurix_wire::message::PageRun;
+use plurix_protocol::team::{Access, BarrierKind, Command, Peer, Placement, Settings};
+use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{Pages, ToPeer};
-use plurix_wire::message::recovery_line::{Basis, Cut, Marks};
+use plurix_wire::message::team_checkpoint::{CheckpointBarrier, CheckpointBase, SyncState};
 use plurix_wire::{CommitNumber, Interval, PAGE_BYTES, PageBytes, PageNumber, Rank, SyncId};
 
-use super::sketch::{self, Sketch};
+use super::mock_view::{self, MockView};
 
 pub(crate) const LOCK: SyncId = SyncId(7);
 
@@ -19,31 +19,31 @@ pub(crate) type Memory = BTreeMap<PageNumber, Box<PageBytes>>;
 
 /// See the module's text.
 pub(crate) struct Team {
-    pub(crate) stations: Vec<Peer<Sketch>>,
+    pub(crate) stations: Vec<Peer<MockView>>,
     /// On their way, from and to.
-    pub(crate) wires: BTreeMap<(Rank, Rank), VecDeque<ToPeer>>,
+    pub(crate) links: BTreeMap<(Rank, Rank), VecDeque<ToPeer>>,
     /// Pages that each station has asked of the line that the team goes on from.
-    loads: Vec<VecDeque<PageRun>>,
+    loads: Vec<VecDeque<PageRange>>,
     /// The interval whose barrier each has come to last.
     arrived: Vec<Option<Interval>>,
     /// The last cut of each, and the last one of which it has handed over all pages.
-    pub(crate) cuts: Vec<Option<Cut>>,
-    collected: Vec<Option<Cut>>,
+    pub(crate) checkpoints: Vec<Option<CheckpointBarrier>>,
+    collected: Vec<Option<CheckpointBarrier>>,
     /// What the coordinator said of the last one.
-    pub(crate) marks: Option<Marks>,
+    pub(crate) sync_state: Option<SyncState>,
     /// What was stored last,
     memory: Memory,
     /// and when all had come to the last barrier.
-    pub(crate) barrier: Memory,
+    pub(crate) barrier_memory: Memory,
     /// What was collected of the line under way, and of those before.
-    line: Memory,
-    pub(crate) lines: Memory,
-    pub(crate) basis: Basis,
+    staged: Memory,
+    pub(crate) checkpoint_memory: Memory,
+    pub(crate) base: CheckpointBase,
     /// The line that the team went on from, which the page server may have lost.
     pub(crate) start: CommitNumber,
     /// Lines that came together, and the cut of the last one.
-    pub(crate) taken: u64,
-    taken_cut: Option<Cut>,
+    pub(crate) committed: u64,
+    last_committed: Option<CheckpointBarrier>,
 }
 
 impl Team {
@@ -52,12 +52,12 @@ impl Team {
         size: u16,
         settings: &Settings,
         region: (u32, u32, Placement),
-        start: Option<(Memory, Marks)>,
+        start: Option<(Memory, SyncState)>,
     ) -> Self {
         let station = |rank| {
-            let mut peer = sketch::station((rank, size), settings.clone(), region);
-            if let Some((_, marks)) = &start {
-                peer.go_on_from(marks.clone());
+            let mut peer = mock_view::station((rank, size), settings.clone(), region);
+            if let Some((_, sync_state)) = &start {
+                peer.restore(sync_state.clone());
             }
             peer
         };
@@ -65,38 +65,42 @@ impl Team {
         let number = CommitNumber(start.as_ref().map_or(0, |_| 1));
         let memory = start.map(|(memory, _)| memory).unwrap_or_default();
         Self {
-            wires: BTreeMap::new(),
+            links: BTreeMap::new(),
             loads: vec![VecDeque::new(); stations.len()],
             arrived: vec![None; stations.len()],
-            cuts: vec![None; stations.len()],
+            checkpoints: vec![None; stations.len()],
             collected: vec![None; stations.len()],
             stations,
-            marks: None,
-            barrier: memory.clone(),
-            line: Memory::new(),
-            lines: memory.clone(),
+            sync_state: None,
+            barrier_memory: memory.clone(),
+            staged: Memory::new(),
+            checkpoint_memory: memory.clone(),
             memory,
-            basis: Basis::Changed(number),
+            base: CheckpointBase::Incremental(number),
             start: number,
-            taken: 0,
-            taken_cut: None,
+            committed: 0,
+            last_committed: None,
         }
     }
 
     /// Does what the stations want done.
-    pub(crate) fn post(&mut self) {
-        for (at, peer) in self.stations.iter_mut().enumerate() {
+    pub(crate) fn run_commands(&mut self) {
+        for (index, peer) in self.stations.iter_mut().enumerate() {
             let from = peer.rank();
             while let Some(command) = peer.poll() {
                 match command {
-                    Command::Tell(to, message) => {
-                        self.wires.entry((from, to)).or_default().push_back(message);
+                    Command::Send(to, message) => {
+                        self.links.entry((from, to)).or_default().push_back(message);
                     }
-                    Command::Open => peer.open_barrier().expect("the team goes on"),
-                    Command::Load(run) => self.loads[at].push_back(run),
-                    Command::Cut { cut, marks, .. } => {
-                        self.cuts[at] = Some(cut);
-                        self.marks = marks.or(self.marks.take());
+                    Command::OpenBarrier => peer.open_barrier().expect("the team goes on"),
+                    Command::Load(range) => self.loads[index].push_back(range),
+                    Command::Checkpoint {
+                        barrier: checkpoint,
+                        sync_state,
+                        ..
+                    } => {
+                        self.checkpoints[index] = Some(checkpoint);
+                        self.sync_state = sync_state.or(self.sync_state.take());
                     }
                 }
             }
@@ -105,43 +109,43 @@ impl Team {
 
     /// Delivers the oldest message of one connection that carries any, or pages that one station has asked for.
     pub(crate) fn deliver(&mut self, choice: usize) -> bool {
-        self.post();
-        let busy = self.wires.iter().filter(|(_, wire)| !wire.is_empty());
+        self.run_commands();
+        let busy = self.links.iter().filter(|(_, link)| !link.is_empty());
         let busy: Vec<(Rank, Rank)> = busy.map(|(ends, _)| *ends).collect();
-        let asks = |at: &usize| !self.loads[*at].is_empty();
-        let asking: Vec<usize> = (0..self.stations.len()).filter(asks).collect();
-        if busy.len() + asking.len() == 0 {
+        let has_loads = |index: &usize| !self.loads[*index].is_empty();
+        let loading: Vec<usize> = (0..self.stations.len()).filter(has_loads).collect();
+        if busy.len() + loading.len() == 0 {
             return false;
         }
-        let choice = choice % (busy.len() + asking.len());
+        let choice = choice % (busy.len() + loading.len());
         match busy.get(choice) {
             Some(&(from, to)) => self.deliver_on(from, to),
-            None => self.load_for(asking[choice - busy.len()]),
+            None => self.serve_load(loading[choice - busy.len()]),
         }
     }
 
     /// Delivers the oldest message of one connection, if it carries any.
     pub(crate) fn deliver_on(&mut self, from: Rank, to: Rank) -> bool {
-        self.post();
-        let wire = self.wires.entry((from, to)).or_default();
-        let Some(message) = wire.pop_front() else {
+        self.run_commands();
+        let link = self.links.entry((from, to)).or_default();
+        let Some(message) = link.pop_front() else {
             return false;
         };
         let handled = self.stations[usize::from(to.0)].handle(from, message);
         handled.expect("the team goes on");
-        self.post();
+        self.run_commands();
         true
     }
 
-    fn load_for(&mut self, at: usize) -> bool {
-        let run = self.loads[at].pop_front().expect("it asks");
+    fn serve_load(&mut self, index: usize) -> bool {
+        let range = self.loads[index].pop_front().expect("it asks");
         let zero = Box::new([0; PAGE_BYTES]);
-        let pages = run.pages();
-        let pages = pages.map(|page| &self.lines.get(&page).unwrap_or(&zero)[..]);
+        let pages = range.pages();
+        let pages = pages.map(|page| &self.checkpoint_memory.get(&page).unwrap_or(&zero)[..]);
         let bytes = pages.collect::<Vec<_>>().concat().into();
-        let loaded = self.stations[at].loaded(&Pages { run, bytes });
+        let loaded = self.stations[index].on_pages_loaded(&Pages { range, bytes });
         loaded.expect("the team goes on");
-        self.post();
+        self.run_commands();
         true
     }
 
@@ -166,17 +170,17 @@ impl Team {
         self.stations[station].interval()
     }
 
-    pub(crate) fn access(&mut self, station: usize, page: PageNumber, wants: Access) -> bool {
+    pub(crate) fn access(&mut self, station: usize, page: PageNumber, mode: Access) -> bool {
         let peer = &mut self.stations[station];
-        let ready = peer.access(page, wants).expect("the team goes on");
-        assert!(!ready || peer.view().access(page) >= wants);
+        let ready = peer.access(page, mode).expect("the team goes on");
+        assert!(!ready || peer.view().access(page) >= mode);
         ready
     }
 
     /// Delivers until a station can load or store.
-    pub(crate) fn open(&mut self, station: usize, page: PageNumber, wants: Access) {
+    pub(crate) fn wait_for_access(&mut self, station: usize, page: PageNumber, mode: Access) {
         for _ in 0..10_000 {
-            if self.access(station, page, wants) {
+            if self.access(station, page, mode) {
                 return;
             }
             assert!(self.deliver(0), "nothing can bring {page}");
@@ -184,22 +188,22 @@ impl Team {
         panic!("{page} never comes");
     }
 
-    pub(crate) fn load(&mut self, station: usize, page: PageNumber, at: usize) -> u8 {
-        self.open(station, page, Access::Read);
-        let loaded = self.stations[station].view().load(page, at);
+    pub(crate) fn load(&mut self, station: usize, page: PageNumber, offset: usize) -> u8 {
+        self.wait_for_access(station, page, Access::Read);
+        let loaded = self.stations[station].view().load(page, offset);
         loaded.expect("the team goes on")
     }
 
-    pub(crate) fn store(&mut self, station: usize, page: PageNumber, at: usize, value: u8) {
-        self.open(station, page, Access::Write);
-        assert!(self.stations[station].view_mut().store(page, at, value));
+    pub(crate) fn store(&mut self, station: usize, page: PageNumber, offset: usize, value: u8) {
+        self.wait_for_access(station, page, Access::Write);
+        assert!(self.stations[station].view_mut().store(page, offset, value));
         let zero = || Box::new([0; PAGE_BYTES]);
-        self.memory.entry(page).or_insert_with(zero)[at] = value;
+        self.memory.entry(page).or_insert_with(zero)[offset] = value;
     }
 
     /// Comes to a barrier within a phase.
-    pub(crate) fn arrive(&mut self, station: usize, brings: Option<Vec<u8>>) {
-        let arrived = self.stations[station].arrive(brings, Boundary::Within);
+    pub(crate) fn arrive(&mut self, station: usize, contribution: Option<Vec<u8>>) {
+        let arrived = self.stations[station].arrive(contribution, BarrierKind::WithinPhase);
         arrived.expect("the team goes on");
     }
 
@@ -209,93 +213,112 @@ impl Team {
         while self.deliver(0) {}
     }
 
-    pub(crate) fn is_at_end(&self, at: usize) -> bool {
-        self.arrived[at] == Some(self.interval(at))
+    pub(crate) fn is_at_phase_end(&self, index: usize) -> bool {
+        self.arrived[index] == Some(self.interval(index))
     }
 
     /// Comes to the end of the phase, if it has not yet; the coordinator wants it to be a cut.
-    pub(crate) fn end_phase(&mut self, at: usize) {
-        if self.is_at_end(at) {
+    pub(crate) fn end_phase(&mut self, index: usize) {
+        if self.is_at_phase_end(index) {
             return;
         }
-        let mut others = (0..self.stations.len()).filter(|other| *other != at);
-        if others.all(|other| self.is_at_end(other)) {
-            self.barrier = self.memory.clone();
+        let mut others = (0..self.stations.len()).filter(|other| *other != index);
+        if others.all(|other| self.is_at_phase_end(other)) {
+            self.barrier_memory = self.memory.clone();
         }
-        if at == 0 && self.cuts[0] != self.taken_cut {
+        if index == 0 && self.checkpoints[0] != self.last_committed {
             // Some of the last line's pages are lost.
-            self.basis = Basis::All(self.start);
+            self.base = CheckpointBase::Cumulative(self.start);
         }
-        if at == 0 {
-            self.line.clear();
+        if index == 0 {
+            self.staged.clear();
         }
-        self.arrived[at] = Some(self.interval(at));
-        let boundary = match at {
-            0 => Boundary::Cut(self.basis),
-            _ => Boundary::Phase,
+        self.arrived[index] = Some(self.interval(index));
+        let kind = match index {
+            0 => BarrierKind::Checkpoint(self.base),
+            _ => BarrierKind::PhaseEnd,
         };
-        let arrived = self.stations[at].arrive(None, boundary);
+        let arrived = self.stations[index].arrive(None, kind);
         arrived.expect("the team goes on");
-        self.post();
+        self.run_commands();
     }
 
     /// Whoever has not come to the end of the phase comes now, and all pass it.
-    pub(crate) fn phase(&mut self) {
-        (0..self.stations.len()).for_each(|at| self.end_phase(at));
+    pub(crate) fn finish_phase(&mut self) {
+        (0..self.stations.len()).for_each(|index| self.end_phase(index));
         while self.deliver(0) {}
     }
 
     /// All end a phase, and hand over what has changed.
-    pub(crate) fn hand_over(&mut self) {
-        self.phase();
-        (0..self.stations.len()).for_each(|at| self.collect(at, 100));
+    pub(crate) fn checkpoint_all(&mut self) {
+        self.finish_phase();
+        (0..self.stations.len()).for_each(|index| self.collect(index, 100));
     }
 
     /// Collects a page or two; looks at the line when all have come.
-    pub(crate) fn collect(&mut self, at: usize, most: usize) {
-        let Some(cut) = self.cuts[at].filter(|cut| self.collected[at] != Some(*cut)) else {
+    pub(crate) fn collect(&mut self, index: usize, max_pages: usize) {
+        let Some(checkpoint) =
+            self.checkpoints[index].filter(|checkpoint| self.collected[index] != Some(*checkpoint))
+        else {
             return;
         };
         // Whoever has not left the barrier hands over the line before.
-        let newest = self.cuts.iter().flatten().map(|cut| cut.ordinal).max();
-        let collected = self.stations[at].collect(cut, most);
+        let newest = self
+            .checkpoints
+            .iter()
+            .flatten()
+            .map(|checkpoint| checkpoint.ordinal)
+            .max();
+        let collected = self.stations[index].collect(checkpoint, max_pages);
         let (pages, is_last) = collected.expect("there was no later cut");
-        self.collected[at] = Some(cut).filter(|_| is_last);
-        if Some(cut.ordinal) != newest || self.is_at_end(0) {
+        self.collected[index] = Some(checkpoint).filter(|_| is_last);
+        if Some(checkpoint.ordinal) != newest || self.is_at_phase_end(0) {
             return;
         }
         for pages in &pages {
-            for (page, bytes) in pages.each() {
+            for (page, bytes) in pages.iter() {
                 let bytes = Box::new(*bytes.expect("they are sent"));
-                assert!(self.line.insert(page, bytes).is_none(), "{page} comes once");
+                assert!(
+                    self.staged.insert(page, bytes).is_none(),
+                    "{page} comes once"
+                );
             }
         }
-        let is_whole = |it: &Option<Cut>| it.is_some_and(|it| it.ordinal == cut.ordinal);
-        if self.collected.iter().all(is_whole) {
-            self.take_line();
+        let is_complete =
+            |it: &Option<CheckpointBarrier>| it.is_some_and(|it| it.ordinal == checkpoint.ordinal);
+        if self.collected.iter().all(is_complete) {
+            self.commit_checkpoint();
         }
     }
 
-    fn take_line(&mut self) {
-        if !self.needs_line() {
-            self.lines.clear();
+    fn commit_checkpoint(&mut self) {
+        if !self.needs_base_checkpoint() {
+            self.checkpoint_memory.clear();
         }
-        self.lines.append(&mut self.line);
-        self.taken += 1;
-        self.taken_cut = self.cuts[0];
-        self.basis = Basis::Changed(CommitNumber(self.taken));
+        self.checkpoint_memory.append(&mut self.staged);
+        self.committed += 1;
+        self.last_committed = self.checkpoints[0];
+        self.base = CheckpointBase::Incremental(CommitNumber(self.committed));
         let zero = Box::new([0; PAGE_BYTES]);
-        let pages = self.lines.keys().chain(self.barrier.keys());
+        let pages = self
+            .checkpoint_memory
+            .keys()
+            .chain(self.barrier_memory.keys());
         for page in pages {
-            let found = self.lines.get(page).unwrap_or(&zero);
-            let expected = self.barrier.get(page).unwrap_or(&zero);
+            let found = self.checkpoint_memory.get(page).unwrap_or(&zero);
+            let expected = self.barrier_memory.get(page).unwrap_or(&zero);
             assert!(found == expected, "{page} is not as it was at the barrier");
         }
     }
 
     /// Whether somebody hands over less than all that he keeps.
-    pub(crate) fn needs_line(&self) -> bool {
-        let is_all = |cut: Cut| cut.basis == Basis::All(CommitNumber(0));
-        !self.cuts.iter().all(|cut| cut.is_some_and(is_all))
+    pub(crate) fn needs_base_checkpoint(&self) -> bool {
+        let is_full = |checkpoint: CheckpointBarrier| {
+            checkpoint.base == CheckpointBase::Cumulative(CommitNumber(0))
+        };
+        !self
+            .checkpoints
+            .iter()
+            .all(|checkpoint| checkpoint.is_some_and(is_full))
     }
 }

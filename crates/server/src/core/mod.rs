@@ -6,7 +6,7 @@
 //!                              ▲                              └─► Output: for the driver
 //!                              └── sync, while awaits_log
 //!                            batch: to whom it concerns, once all commands are carried out
-//!                            maintain, go_on_with_checkpoint, preload: what nobody waits for
+//!                            maintain, advance_checkpoint, preload: what nobody waits for
 //! ```
 //!
 //! Each call does one thing, so that a driver can look at everything that leaves, and a simulated machine can
@@ -14,8 +14,8 @@
 //!
 //! **Invariant**: after a page that cannot be read nothing leaves any more.
 
-mod replicated;
-mod turns;
+mod checkpoint_rotation;
+mod replication;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,21 +25,21 @@ use plurix_protocol::leader::{Command, Event, Leader, ReplayError, Settings};
 use plurix_protocol::replication::Replica;
 use plurix_protocol::{ConnectionId, Time};
 use plurix_store::{
-    AppendError, Checkpoint, CheckpointError, Cut, Disk, Outlook, Pressure, Recovered, Space,
-    Store, StoredPages,
+    AppendError, Checkpoint, CheckpointError, CheckpointEstimate, CheckpointRequest, Disk,
+    DiskPressure, LogSpace, Recovered, Store, StoredPages,
 };
 use plurix_wire::message::replication::ToServer;
 use plurix_wire::message::{Status, ToStation};
-use plurix_wire::record::{Body, Record, Stamp};
-use plurix_wire::servers::Servers;
+use plurix_wire::server_membership::Servers;
+use plurix_wire::wal_record::{Body, Record, Stamp};
 use plurix_wire::{
     CheckpointId, CheckpointStrategy, CommitNumber, Durability, Generation, Incarnation,
     PAGE_BYTES, PageBytes, PageNumber, ServerId, Term,
 };
 
 use crate::{ServerError, recovery};
-pub use replicated::Own;
-use turns::Turns;
+use checkpoint_rotation::PeerCheckpoints;
+pub use replication::ReplicaConfig;
 
 /// What is left for the driver, or what it may want to know.
 #[derive(Debug)]
@@ -47,11 +47,11 @@ pub enum Output {
     /// The log has this record now.
     Appended(Record),
     /// A checkpoint of all up to the last record has begun.
-    CheckpointBegun {
+    CheckpointStarted {
         /// Its number.
         id: CheckpointId,
         /// The stamp of the last record in it.
-        cut: Stamp,
+        stamp: Stamp,
     },
     /// Send this.
     Send {
@@ -70,7 +70,7 @@ pub enum Output {
         /// Which.
         connection: ConnectionId,
     },
-    /// End in order: see [`Core::has_checkpoint_before_end`].
+    /// End in order: see [`Core::poll_final_checkpoint`].
     Shutdown {
         /// Who asked.
         connection: ConnectionId,
@@ -83,33 +83,33 @@ pub enum Output {
         message: ToServer,
     },
     /// Commits of a station are lost with it, and nobody else has seen them.
-    Undone {
+    CommitsDiscarded {
         /// Its life, which has ended.
-        life: Incarnation,
+        incarnation: Incarnation,
         /// The first of them.
         first: CommitNumber,
     },
-    /// This page server leads, once [`Core::is_open`] says so.
-    Leads(Term),
+    /// This page server leads, once [`Core::is_ready`] says so.
+    BecameLeader(Term),
     /// Commits are lost with the station that had their bytes: open the store again, and have it
-    /// [go back](Store::go_back_whole). Nothing else is to be done with this core.
-    GoBack,
+    /// [go back](Store::roll_back_to_newest_usable). Nothing else is to be done with this core.
+    RollBack,
     /// Open the store again: this server does not lead any more, or its log is cut. Nothing else is to be done with
     /// this core.
     Restart,
     /// The same, with a copy of the heap of another server.
-    Copy(ServerId),
+    FetchSnapshot(ServerId),
 }
 
 /// How far a checkpoint has come.
 #[derive(Debug)]
-pub enum Progress {
+pub enum CheckpointProgress {
     /// There is nothing to be done now.
-    Rests,
+    Idle,
     /// Everybody waits for it: the disk has done what there was to do, and there may be more.
-    Waited,
+    Blocking,
     /// It has ended.
-    Ended(Result<Checkpoint, CheckpointError>),
+    Finished(Result<Checkpoint, CheckpointError>),
 }
 
 /// See the module's text.
@@ -123,36 +123,36 @@ pub struct Core<D: Disk> {
     /// The generation that begins with the term.
     generation: Option<Generation>,
     /// Pages that are collected or loaded in one go while others want something, too.
-    pages_a_turn: usize,
+    pages_per_iteration: usize,
     /// Everybody waits for the running checkpoint.
-    blocks: bool,
+    is_checkpoint_blocking: bool,
     /// There are pages to be collected at once.
-    collects_more: bool,
+    has_more_to_collect: bool,
     /// Pages from here on are loaded before they are asked for.
-    preloads: Option<PageNumber>,
+    preload_cursor: Option<PageNumber>,
     /// The last checkpoint of all was begun.
-    is_last: bool,
+    is_final_checkpoint: bool,
     /// If this is one of several page servers.
     replica: Option<Replica>,
-    turns: Turns,
+    peer_checkpoints: PeerCheckpoints,
     /// Records before the cut of the running checkpoint.
-    cut: u64,
+    checkpoint_records: u64,
     /// There are records that this one of several servers has written, and not yet shared.
-    has_written: bool,
+    has_unsynced_records: bool,
     /// Another server is given a copy of a checkpoint, and will ask for the log behind that.
-    keeps_log: bool,
+    retain_log: bool,
 }
 
 impl<D: Disk> Core<D> {
     /// A page server that stands at the newest checkpoint of `store`. It collects or loads up to
-    /// `pages_a_turn` pages in one go.
+    /// `pages_per_iteration` pages in one go.
     ///
     /// # Errors
     /// [`ReplayError`] if the leader's state in the checkpoint is none of this heap.
     pub fn open(
         mut store: Store<D>,
         settings: Settings,
-        pages_a_turn: usize,
+        pages_per_iteration: usize,
     ) -> Result<Self, ReplayError> {
         let (leader, stored) = recovery::start_leader(&mut store, settings)?;
         Ok(Self {
@@ -161,34 +161,34 @@ impl<D: Disk> Core<D> {
             stored,
             outputs: VecDeque::new(),
             generation: None,
-            pages_a_turn,
-            blocks: false,
-            collects_more: false,
-            preloads: None,
-            is_last: false,
+            pages_per_iteration,
+            is_checkpoint_blocking: false,
+            has_more_to_collect: false,
+            preload_cursor: None,
+            is_final_checkpoint: false,
             replica: None,
-            turns: Turns::default(),
-            cut: 0,
-            has_written: false,
-            keeps_log: false,
+            peer_checkpoints: PeerCheckpoints::default(),
+            checkpoint_records: 0,
+            has_unsynced_records: false,
+            retain_log: false,
         })
     }
 
-    /// Reads the log behind the checkpoint; `watch` sees each record.
-    pub fn replay(&mut self, watch: impl FnMut(&Record)) -> Result<Recovered, ServerError> {
+    /// Reads the log behind the checkpoint; `observe` sees each record.
+    pub fn replay(&mut self, observe: impl FnMut(&Record)) -> Result<Recovered, ServerError> {
         let Self {
             store,
             stored,
             leader,
             ..
         } = self;
-        let recovered = recovery::replay(store, stored, leader, None, watch)?;
+        let recovered = recovery::replay(store, stored, leader, None, observe)?;
         self.generation = recovered.new_generation;
         Ok(recovered)
     }
 
     /// Begins the next term.
-    pub fn lead(&mut self, now: Time) -> Result<Term, ServerError> {
+    pub fn start_term(&mut self, now: Time) -> Result<Term, ServerError> {
         let term = self.store.next_term();
         self.leader.start(now, term, self.generation.take());
         if !self.leader.servers().all.is_empty() {
@@ -202,15 +202,16 @@ impl<D: Disk> Core<D> {
     }
 
     /// Loads the checkpoint's pages from now on, before they are asked for.
-    pub fn begin_preloading(&mut self) {
+    pub fn start_preloading(&mut self) {
         let has_pages = !self.store.checkpoints().is_empty();
-        self.preloads = has_pages.then_some(PageNumber(0));
+        self.preload_cursor = has_pages.then_some(PageNumber(0));
     }
 
     /// Takes one event; what follows from it comes out of [`poll`](Self::poll).
     pub fn handle(&mut self, now: Time, event: Event) {
         // A commit is refused if it does not fit.
-        self.leader.handle(now, Event::Room(self.store.room()));
+        self.leader
+            .handle(now, Event::LogSpace(self.store.commit_capacity()));
         self.leader.handle(now, event);
     }
 
@@ -225,13 +226,13 @@ impl<D: Disk> Core<D> {
         while self.outputs.is_empty()
             && let Some(command) = self.leader.poll()
         {
-            let output = self.carry_out(now, command)?;
+            let output = self.execute(now, command)?;
             self.outputs.extend(output);
         }
         Ok(self.outputs.pop_front())
     }
 
-    fn carry_out(&mut self, now: Time, command: Command) -> Result<Option<Output>, ServerError> {
+    fn execute(&mut self, now: Time, command: Command) -> Result<Option<Output>, ServerError> {
         Ok(Some(match command {
             Command::Append(record) => {
                 self.store.append(&record)?;
@@ -240,8 +241,8 @@ impl<D: Disk> Core<D> {
                     self.handle(now, Event::Durable(self.store.synced()));
                 }
                 if let Some(replica) = &mut self.replica {
-                    replica.wrote(record.clone());
-                    self.has_written = true;
+                    replica.on_local_append(record.clone());
+                    self.has_unsynced_records = true;
                 }
                 Output::Appended(record)
             }
@@ -250,39 +251,42 @@ impl<D: Disk> Core<D> {
                 return Ok(None);
             }
             Command::BeginCheckpoint {
-                cut,
+                position: stamp,
                 state,
                 strategy,
                 snooped_percent,
             } => {
-                self.blocks = strategy == CheckpointStrategy::Blocking || self.is_last;
-                self.cut = self.leader.records();
-                let id = self.store.begin_checkpoint(Cut {
-                    stamp: cut,
+                self.is_checkpoint_blocking =
+                    strategy == CheckpointStrategy::Blocking || self.is_final_checkpoint;
+                self.checkpoint_records = self.leader.records();
+                let id = self.store.begin_checkpoint(CheckpointRequest {
+                    stamp: stamp,
                     state,
                     strategy,
                     snooped_percent,
                 });
-                Output::CheckpointBegun { id, cut }
+                Output::CheckpointStarted { id, stamp }
             }
             Command::Load { page } => {
                 let bytes = recovery::load(&mut self.store, &self.stored, page)?;
                 self.handle(now, Event::Loaded { page, bytes });
                 return Ok(None);
             }
-            Command::GoBack => Output::GoBack,
-            Command::Undone { life, first } => Output::Undone { life, first },
+            Command::RollBack => Output::RollBack,
+            Command::CommitsLost { incarnation, first } => {
+                Output::CommitsDiscarded { incarnation, first }
+            }
             Command::Send(connection, message) => Output::Send {
                 connection,
                 message,
             },
             Command::SendStatus { connection } => Output::SendStatus { connection },
             Command::SendCheckpoint { connection } => {
-                let newest = self.store.checkpoints().last();
-                let newest = newest.expect("the leader has learnt that there is one");
+                let latest = self.store.checkpoints().last();
+                let latest = latest.expect("the leader has learnt that there is one");
                 Output::Send {
                     connection,
-                    message: ToStation::Checkpointed(Ok(Box::new(newest.status()))),
+                    message: ToStation::Checkpointed(Ok(Box::new(latest.status()))),
                 }
             }
             Command::Close { connection } => Output::Close { connection },
@@ -297,7 +301,7 @@ impl<D: Disk> Core<D> {
         now: Time,
         mut is_ready: impl FnMut(ConnectionId) -> bool,
     ) -> Option<(ConnectionId, ToStation)> {
-        if !self.may_speak(now) {
+        if !self.has_lease(now) {
             return None;
         }
         while let Some(connection) = self.leader.flushable(now) {
@@ -325,8 +329,9 @@ impl<D: Disk> Core<D> {
     pub fn sync(&mut self) -> Result<Event, AppendError> {
         let through = self.store.sync()?;
         // Beside others this disk alone is not enough to answer: a majority has to have it.
-        let is_enough = self.replica.is_none() && self.store.durability() == Durability::Durable;
-        Ok(match is_enough {
+        let is_sufficient =
+            self.replica.is_none() && self.store.durability() == Durability::Durable;
+        Ok(match is_sufficient {
             true => Event::Logged(through),
             false => Event::Durable(through),
         })
@@ -342,87 +347,93 @@ impl<D: Disk> Core<D> {
     }
 
     /// Has room prepared in the log in time, and some left for checkpoints. To be called often.
-    pub fn maintain(&mut self, now: Time) -> &Space {
-        let next = self.leader.unstored_pages().map(|pages| Outlook {
-            pages,
-            // Who follows cannot refuse a record.
-            log_may_wait: self.leads() && !self.leader.is_stalled_within_line(),
-        });
+    pub fn maintain(&mut self, now: Time) -> &LogSpace {
+        let next = self
+            .leader
+            .uncheckpointed_pages()
+            .map(|pages| CheckpointEstimate {
+                pages,
+                // Who follows cannot refuse a record.
+                log_may_stall: self.is_leader() && !self.leader.is_team_checkpoint_stalled(),
+            });
         self.store.maintain_for(Duration::from_nanos(now.0), next)
     }
 
     /// Takes checkpoints early while the disk is nearly full.
-    fn relieve_disk(&mut self, now: Time) -> Result<(), ServerError> {
+    fn relieve_disk_pressure(&mut self, now: Time) -> Result<(), ServerError> {
         let pressure = self.store.pressure();
-        self.leader.hold_lines(pressure == Pressure::Critical);
-        if pressure == Pressure::Low {
+        self.leader
+            .pause_team_checkpoints(pressure == DiskPressure::Critical);
+        if pressure == DiskPressure::Low {
             return Ok(());
         }
-        self.leader.shorten_log(now);
-        self.write(now)
+        self.leader.checkpoint_to_free_log(now);
+        self.execute_commands(now)
     }
 
     /// Carries out what the leader wants.
-    fn write(&mut self, now: Time) -> Result<(), ServerError> {
+    fn execute_commands(&mut self, now: Time) -> Result<(), ServerError> {
         while let Some(command) = self.leader.poll() {
-            let output = self.carry_out(now, command)?;
+            let output = self.execute(now, command)?;
             self.outputs.extend(output);
         }
         Ok(())
     }
 
     /// Lets the running checkpoint go on. Waits for the disk only if everybody is to wait.
-    pub fn go_on_with_checkpoint(&mut self, now: Time) -> Result<Progress, ServerError> {
-        self.relieve_disk(now)?;
+    pub fn advance_checkpoint(&mut self, now: Time) -> Result<CheckpointProgress, ServerError> {
+        self.relieve_disk_pressure(now)?;
         if !self.store.is_checkpointing() {
-            return Ok(Progress::Rests);
+            return Ok(CheckpointProgress::Idle);
         }
         self.collect(now)?;
-        let is_final = self.is_final(self.cut);
-        if let Some(outcome) = self.store.poll_checkpoint(is_final) {
+        let is_committed = self.is_committed(self.checkpoint_records);
+        if let Some(outcome) = self.store.poll_checkpoint(is_committed) {
             let event = match &outcome {
                 Ok(_) => Event::Checkpointed,
                 Err(error) => Event::CheckpointFailed {
-                    why: error.to_string(),
+                    reason: error.to_string(),
                 },
             };
-            self.blocks = false;
+            self.is_checkpoint_blocking = false;
             if let (Ok(_), Some(replica)) = (&outcome, &mut self.replica) {
-                replica.checkpointed(self.cut, self.keeps_log);
+                replica.on_checkpoint(self.checkpoint_records, self.retain_log);
             }
             self.handle(now, event);
             if outcome.is_ok() {
-                self.tell_of_checkpoint();
+                self.announce_checkpoint();
             }
-            return Ok(Progress::Ended(outcome));
+            return Ok(CheckpointProgress::Finished(outcome));
         }
         // A majority is not waited for: it has to be heard.
-        if !is_final || !self.blocks && !self.leader.must_wait() {
-            return Ok(Progress::Rests);
+        if !is_committed || !self.is_checkpoint_blocking && !self.leader.must_block_for_checkpoint()
+        {
+            return Ok(CheckpointProgress::Idle);
         }
         self.store.drain();
         let synced = self.sync()?;
         self.handle(now, synced);
-        Ok(Progress::Waited)
+        Ok(CheckpointProgress::Blocking)
     }
 
     /// Hands the store the pages that it takes and whose time has come.
     fn collect(&mut self, now: Time) -> Result<(), ServerError> {
-        let room = self.store.checkpoint_room();
-        let most = match self.blocks {
-            true => room,
-            false => room.min(self.pages_a_turn),
+        let capacity = self.store.checkpoint_capacity();
+        let limit = match self.is_checkpoint_blocking {
+            true => capacity,
+            false => capacity.min(self.pages_per_iteration),
         };
-        self.collects_more = false;
-        if most == 0 {
+        self.has_more_to_collect = false;
+        if limit == 0 {
             return Ok(());
         }
-        let Some((pages, is_last)) = self.leader.collect(now, most) else {
+        let Some((pages, is_last)) = self.leader.collect(now, limit) else {
             return Ok(());
         };
         // Pages that are on disk can be collected once they are loaded.
-        self.collects_more = pages.len() == most && most < room || self.leader.has_commands();
-        self.write(now)?;
+        self.has_more_to_collect =
+            pages.len() == limit && limit < capacity || self.leader.has_commands();
+        self.execute_commands(now)?;
         if !pages.is_empty() {
             self.store.add_to_checkpoint(pages);
         }
@@ -434,25 +445,28 @@ impl<D: Disk> Core<D> {
 
     /// Loads a few more pages, if that is wished; returns how many are in memory once there are enough.
     pub fn preload(&mut self) -> Option<usize> {
-        self.preloads = self.leader.preload(self.preloads?, self.pages_a_turn);
-        let is_done = self.preloads.is_none();
+        self.preload_cursor = self
+            .leader
+            .preload(self.preload_cursor?, self.pages_per_iteration);
+        let is_done = self.preload_cursor.is_none();
         is_done.then(|| self.leader.pages_in_memory())
     }
 
     /// Whether there is something to do although nothing has happened.
     #[must_use]
     pub fn is_busy(&self) -> bool {
-        let is_told = self.outputs.is_empty() && !self.leader.has_commands();
-        self.collects_more || self.preloads.is_some() || !is_told
+        let is_drained = self.outputs.is_empty() && !self.leader.has_commands();
+        self.has_more_to_collect || self.preload_cursor.is_some() || !is_drained
     }
 
     /// Before the end everybody waits for a running checkpoint, and then for a last one, so that the next
     /// start has no log to replay. Returns whether there is one to go on with; then [`close`](Self::close).
-    pub fn has_checkpoint_before_end(&mut self, now: Time) -> bool {
-        self.blocks = true;
-        self.leader.hurry_checkpoint();
+    pub fn poll_final_checkpoint(&mut self, now: Time) -> bool {
+        self.is_checkpoint_blocking = true;
+        self.leader.expedite_checkpoint();
         self.store.is_checkpointing()
-            || !std::mem::replace(&mut self.is_last, true) && self.leader.checkpoint_before_end(now)
+            || !std::mem::replace(&mut self.is_final_checkpoint, true)
+                && self.leader.start_final_checkpoint(now)
     }
 
     /// Marks the log clean.
@@ -460,7 +474,7 @@ impl<D: Disk> Core<D> {
     /// # Errors
     /// [`ServerError`]; the log then ends as if the process had been killed.
     pub fn close(mut self, now: Time) -> Result<(), ServerError> {
-        self.leader.end();
+        self.leader.log_shutdown();
         while self.poll(now)?.is_some() {}
         Ok(())
     }
@@ -468,10 +482,10 @@ impl<D: Disk> Core<D> {
     /// What leader and store know.
     #[must_use]
     pub fn status(&self, now: Time) -> Status {
-        let newest = self.store.checkpoints().last();
+        let latest = self.store.checkpoints().last();
         Status {
             cluster: self.store.cluster().to_string(),
-            checkpoint: newest.map(Checkpoint::status),
+            checkpoint: latest.map(Checkpoint::status),
             servers: self.servers_status(),
             ..self.leader.status(now)
         }
@@ -482,7 +496,7 @@ impl<D: Disk> Core<D> {
     pub fn page(&self, page: PageNumber) -> Option<Arc<PageBytes>> {
         let read = |page| self.stored.read(page).ok().flatten();
         let read = |page| read(page).unwrap_or_else(|| Arc::new([0; PAGE_BYTES]));
-        self.leader.page_from(page, read)
+        self.leader.page_with(page, read)
     }
 
     /// The leader, to be looked at.

@@ -10,7 +10,7 @@ use std::os::fd::AsRawFd as _;
 use std::time::{Duration, Instant};
 
 use plurix_net::Connection;
-use plurix_net::handshake::{Caller, ServerHandshake};
+use plurix_net::handshake::{ClientKind, ServerHandshake};
 use plurix_protocol::ConnectionId;
 use plurix_wire::frame::HANDSHAKE_BYTES_MAX;
 use rustix::event::epoll::{self, EventData, EventFlags};
@@ -18,9 +18,9 @@ use rustix::io::fcntl_dupfd_cloexec;
 use rustix::process::{Resource, getrlimit};
 use tracing::{debug, warn};
 
-use super::peer::{Outflow, Peer, Stage};
-use super::refusal::{self, Refusal};
-use super::{EVENTS, LISTENER, Peers};
+use super::close_reason::{self, CloseReason};
+use super::peer::{Peer, SendState, Stage};
+use super::{EPOLL_EVENTS_MAX, LISTENER, Peers};
 
 /// Maximum number of unauthenticated connections.
 pub(super) const UNAUTHENTICATED_MAX: usize = 256;
@@ -43,10 +43,10 @@ pub(super) struct Admission {
 }
 
 /// Logs a warning, unless `last` shows that its cause has occurred recently.
-fn warn_once(last: &mut Option<Instant>, why: impl Display) {
+fn warn_once(last: &mut Option<Instant>, reason: impl Display) {
     let previous = last.replace(Instant::now());
     if previous.is_none_or(|previous| previous.elapsed() > QUIET) {
-        warn!(target: "plurix::progress", %why, "connections are being refused");
+        warn!(target: "plurix::progress", %reason, "connections are being refused");
     }
 }
 
@@ -70,7 +70,7 @@ impl Peers {
 
     /// Accepts some pending connections; epoll reports the listener again if there are more.
     pub(super) fn accept(&mut self, index: usize) {
-        for attempt in 0..EVENTS {
+        for attempt in 0..EPOLL_EVENTS_MAX {
             if self.admission.paused_until.is_some() {
                 return;
             }
@@ -85,14 +85,17 @@ impl Peers {
                 Ok(None) => return,
                 // Closing it fails the client immediately, where the backlog would stall it.
                 Ok(Some(_)) if is_full => {
-                    warn_once(&mut self.admission.refused, Refusal::Full(self.peers.len()));
+                    warn_once(
+                        &mut self.admission.refused,
+                        CloseReason::TooManyConnections(self.peers.len()),
+                    );
                 }
                 Ok(Some(connection)) => self.admit(connection),
                 Err(error) if concerns_one_connection(&error) => {}
                 Err(error) => {
                     let limit = descriptor_limit();
-                    let why = format_args!("cannot accept: {error} (ulimit -n is {limit})");
-                    warn_once(&mut self.admission.failed, why);
+                    let reason = format_args!("cannot accept: {error} (ulimit -n is {limit})");
+                    warn_once(&mut self.admission.failed, reason);
                     return self.pause_until(Instant::now() + BACK_OFF);
                 }
             }
@@ -101,54 +104,54 @@ impl Peers {
 
     /// Whether an unauthenticated connection must go before another one is accepted.
     fn is_crowded(&self) -> bool {
-        let count = self.strangers.len();
+        let count = self.unauthenticated.len();
         let is_full = count >= UNAUTHENTICATED_MAX || self.peers.len() >= self.peers_max;
         count > 0 && (is_full || self.is_in_reserve(4))
     }
 
     /// Closes the oldest unauthenticated connection, or pauses until its grace period has ended.
     fn shed_oldest(&mut self) -> bool {
-        let oldest = self.strangers[0];
-        if let Stage::Stranger { since, .. } = self.peers[&oldest].stage
+        let oldest = self.unauthenticated[0];
+        if let Stage::Handshaking { since, .. } = self.peers[&oldest].stage
             && since.elapsed() < GRACE
         {
             self.pause_until(since + GRACE);
             return false;
         }
-        let why = Refusal::Crowded(descriptor_limit());
-        debug!(target: "plurix::server", connection = oldest.0, %why, "refused");
-        warn_once(&mut self.admission.shed, why);
+        let reason = CloseReason::Shed(descriptor_limit());
+        debug!(target: "plurix::server", connection = oldest.0, %reason, "refused");
+        warn_once(&mut self.admission.shed, reason);
         self.remove(oldest);
         true
     }
 
     fn admit(&mut self, connection: Connection) {
-        let id = ConnectionId(self.next);
-        self.next += 1;
+        let id = ConnectionId(self.next_id);
+        self.next_id += 1;
         debug!(target: "plurix::server", connection = id.0, "accepted");
-        let watched = EventFlags::IN;
-        if let Err(error) = epoll::add(&self.epoll, &connection, EventData::new_u64(id.0), watched)
+        let interest = EventFlags::IN;
+        if let Err(error) = epoll::add(&self.epoll, &connection, EventData::new_u64(id.0), interest)
         {
-            return refusal::tell(
+            return close_reason::log(
                 id,
-                &Refusal::Connection(plurix_net::NetError::Io(error.into())),
+                &CloseReason::Connection(plurix_net::NetError::Io(error.into())),
             );
         }
         let handshake = ServerHandshake::new(self.cluster, self.credentials.clone());
-        let stage = Stage::Stranger {
-            handshake: handshake.standing(self.standing.clone()),
+        let stage = Stage::Handshaking {
+            handshake: handshake.role(self.role.clone()),
             since: Instant::now(),
         };
         let peer = Peer {
             connection,
-            caller: Caller::Station,
+            kind: ClientKind::Station,
             in_transit: None,
             stage,
-            outflow: Outflow::Flows,
-            watched,
+            send_state: SendState::Ready,
+            interest,
         };
         self.peers.insert(id, peer);
-        self.strangers.push_back(id);
+        self.unauthenticated.push_back(id);
     }
 
     fn pause_until(&mut self, until: Instant) {

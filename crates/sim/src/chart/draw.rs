@@ -5,59 +5,59 @@ use std::collections::BTreeMap;
 
 use plurix_protocol::Time;
 
-use super::layout::{HEAD, Layout, MARGIN};
-use super::paper::{CHARACTER, Paper, fit};
-use crate::story::Story;
-use crate::trace::{Class, Ending, Entry, Kind, Lane};
+use super::layout::{HEADER_HEIGHT, Layout, MARGIN};
+use super::svg::{CHAR_WIDTH, Canvas, fit};
+use crate::recorded_run::RecordedRun;
+use crate::trace::{AttemptResult, Entry, EntryKind, Lane, MessageClass};
 
 /// Half the width of a transaction's box, and of the bar of a frozen process.
-const BOX: f64 = 6.0;
-const BAR: f64 = 10.0;
+const BOX_HALF_WIDTH: f64 = 6.0;
+const BAR_HALF_WIDTH: f64 = 10.0;
 /// Times closer together than this are written once, in pixels.
-const TIME_STEP: f64 = 13.0;
+const TIME_LABEL_SPACING: f64 = 13.0;
 /// How far a message gets that does not arrive, of its way.
-const LOST_WAY: f64 = 0.6;
+const LOST_ARROW_FRACTION: f64 = 0.6;
 
 /// Draws everything.
-pub(super) fn draw(story: &Story, layout: &Layout, paper: &mut Paper) {
-    let is_whole = story.skipped == 0;
-    let mut pen = Pen {
+pub(super) fn draw(run: &RecordedRun, layout: &Layout, canvas: &mut Canvas) {
+    let is_whole = run.skipped == 0;
+    let mut renderer = Renderer {
         layout,
-        paper,
-        sent: BTreeMap::new(),
+        canvas,
+        in_flight: BTreeMap::new(),
         running: BTreeMap::new(),
         frozen: BTreeMap::new(),
-        lives: BTreeMap::new(),
-        dated: (String::new(), 0.0),
+        processes: BTreeMap::new(),
+        last_time_label: (String::new(), 0.0),
     };
-    for (index, entry) in story.entries.iter().enumerate() {
-        pen.entry(entry, layout.row(index));
+    for (index, entry) in run.entries.iter().enumerate() {
+        renderer.entry(entry, layout.row(index));
     }
-    pen.close(is_whole);
+    renderer.close(is_whole);
     for lane in layout.lanes() {
-        plate(layout, paper, *lane);
+        draw_lane_header(layout, canvas, *lane);
     }
 }
 
-struct Pen<'a> {
+struct Renderer<'a> {
     layout: &'a Layout,
-    paper: &'a mut Paper,
+    canvas: &'a mut Canvas,
     /// Messages under way.
-    sent: BTreeMap<u64, Message<'a>>,
+    in_flight: BTreeMap<u64, Message<'a>>,
     /// Transactions that have not ended, by station: since when, and at which snapshot.
     running: BTreeMap<usize, (f64, String)>,
     /// Bars that have not ended: since when, and until when.
     frozen: BTreeMap<Lane, (f64, Time)>,
     /// What the process of each lane is, and since when.
-    lives: BTreeMap<Lane, (Life, f64)>,
+    processes: BTreeMap<Lane, (ProcessState, f64)>,
     /// The last time that was written, and its height.
-    dated: (String, f64),
+    last_time_label: (String, f64),
 }
 
 /// What a lane's process is.
 #[derive(Clone, Copy)]
-enum Life {
-    Unborn,
+enum ProcessState {
+    NotStarted,
     Up,
     Down,
 }
@@ -68,20 +68,20 @@ struct Message<'a> {
     from: Lane,
     to: Lane,
     y: f64,
-    class: Class,
+    class: MessageClass,
     text: &'a str,
 }
 
-impl<'a> Pen<'a> {
+impl<'a> Renderer<'a> {
     fn entry(&mut self, entry: &'a Entry, y: f64) {
         let (text, line) = (entry.text.as_str(), entry.to_string());
-        if !matches!(entry.kind, Kind::Vanished { .. }) {
-            self.date(entry.time, y);
+        if !matches!(entry.kind, EntryKind::Dropped { .. }) {
+            self.time_label(entry.time, y);
         }
         match entry.kind {
-            Kind::Note => self.note(text, y),
-            Kind::Remark(lane) => self.remark("dot", lane, text, &line, y),
-            Kind::Sent {
+            EntryKind::Note => self.note(text, y),
+            EntryKind::Remark(lane) => self.annotate("dot", lane, text, &line, y),
+            EntryKind::Sent {
                 frame,
                 from,
                 to,
@@ -95,42 +95,42 @@ impl<'a> Pen<'a> {
                     text,
                 };
                 match frame {
-                    Some(frame) => drop(self.sent.insert(frame, message)),
-                    None => self.cut_short(message, y + 3.0, true),
+                    Some(frame) => drop(self.in_flight.insert(frame, message)),
+                    None => self.draw_undelivered(message, y + 3.0, true),
                 }
             }
-            Kind::Delivered { frame, .. } => self.deliver(frame, y),
-            Kind::Vanished { frame } => {
-                if let Some(message) = self.sent.remove(&frame) {
-                    self.cut_short(message, y, true);
+            EntryKind::Delivered { frame, .. } => self.deliver(frame, y),
+            EntryKind::Dropped { frame } => {
+                if let Some(message) = self.in_flight.remove(&frame) {
+                    self.draw_undelivered(message, y, true);
                 }
             }
-            Kind::Fault { stroke } => {
-                self.rule(["strike", "redpill"], &format!("{stroke} {text}"), y)
+            EntryKind::Fault { index } => {
+                self.rule(["strike", "redpill"], &format!("{index} {text}"), y)
             }
-            Kind::Healed => self.rule(["heal", "greenpill"], "faults end", y),
-            Kind::Started(lane) => {
-                self.live(lane, true, y);
-                self.remark("dot", lane, "starts", &line, y);
+            EntryKind::Healed => self.rule(["heal", "greenpill"], "faults end", y),
+            EntryKind::Started(lane) => {
+                self.set_process_state(lane, true, y);
+                self.annotate("dot", lane, "starts", &line, y);
             }
-            Kind::Ended(lane) => {
-                self.live(lane, false, y);
+            EntryKind::Ended(lane) => {
+                self.set_process_state(lane, false, y);
                 let point = [self.layout.x(lane), y];
-                self.paper.labels.cross("x", point);
-                self.remark("none", lane, "ends", &line, y);
+                self.canvas.labels.cross("x", point);
+                self.annotate("none", lane, "ends", &line, y);
             }
-            Kind::Frozen { lane, until } => {
-                self.thaw(lane, y);
+            EntryKind::Frozen { lane, until } => {
+                self.end_freeze(lane, y);
                 self.frozen.insert(lane, (y, until));
             }
-            Kind::Began {
+            EntryKind::Began {
                 station, snapshot, ..
             } => {
                 self.running.insert(station, (y, snapshot.to_string()));
             }
-            Kind::Finished { station, ending } => self.finish(station, Some(ending), y),
-            Kind::Logged { number, .. } => {
-                self.remark("logged", Lane::Leader, &format!("log {number}"), &line, y);
+            EntryKind::Finished { station, result } => self.finish(station, Some(result), y),
+            EntryKind::Logged { number, .. } => {
+                self.annotate("logged", Lane::Leader, &format!("log {number}"), &line, y);
             }
         }
     }
@@ -141,41 +141,48 @@ impl<'a> Pen<'a> {
         for station in self.running.keys().copied().collect::<Vec<_>>() {
             self.finish(station, None, bottom);
         }
-        for message in std::mem::take(&mut self.sent).into_values() {
-            self.cut_short(message, message.y + 8.0, false);
+        for message in std::mem::take(&mut self.in_flight).into_values() {
+            self.draw_undelivered(message, message.y + 8.0, false);
         }
         for lane in self.layout.lanes() {
-            self.thaw(*lane, bottom);
-            let before = (if is_whole { Life::Unborn } else { Life::Up }, HEAD);
-            let (life, since) = self.lives.get(lane).copied().unwrap_or(before);
-            self.lifeline(*lane, life, since, bottom);
+            self.end_freeze(*lane, bottom);
+            let before = (
+                if is_whole {
+                    ProcessState::NotStarted
+                } else {
+                    ProcessState::Up
+                },
+                HEADER_HEIGHT,
+            );
+            let (state, since) = self.processes.get(lane).copied().unwrap_or(before);
+            self.lifeline(*lane, state, since, bottom);
         }
     }
 
-    fn date(&mut self, time: Time, y: f64) {
+    fn time_label(&mut self, time: Time, y: f64) {
         let text = format!("{:.3}", time.0 as f64 / 1e6);
-        if y - self.dated.1 < TIME_STEP || text == self.dated.0 {
+        if y - self.last_time_label.1 < TIME_LABEL_SPACING || text == self.last_time_label.0 {
             return;
         }
-        self.dated = (text.clone(), y);
-        self.paper.labels.text("time", [62.0, y + 3.0], &text);
+        self.last_time_label = (text.clone(), y);
+        self.canvas.labels.text("time", [62.0, y + 3.0], &text);
     }
 
     /// What nobody in particular does.
     fn note(&mut self, text: &str, y: f64) {
         let short = fit(text, self.layout.width - 100.0);
-        let labels = &mut self.paper.labels;
+        let labels = &mut self.canvas.labels;
         labels.group("n", text, |labels| {
             labels.text("muted", [72.0, y + 3.0], &short)
         });
     }
 
     /// What happens to one lane: a mark, and a text on the side away from the leader.
-    fn remark(&mut self, mark: &str, lane: Lane, text: &str, title: &str, y: f64) {
+    fn annotate(&mut self, mark: &str, lane: Lane, text: &str, title: &str, y: f64) {
         let x = self.layout.x(lane);
         let is_left = self.layout.is_left(lane);
         let short = fit(text, self.layout.gap().min(MARGIN) - 24.0);
-        self.paper.labels.group("n", title, |labels| {
+        self.canvas.labels.group("n", title, |labels| {
             if mark != "none" {
                 labels.dot(mark, [x, y]);
             }
@@ -191,136 +198,157 @@ impl<'a> Pen<'a> {
     /// A line through all lanes.
     fn rule(&mut self, [line, pill]: [&str; 2], text: &str, y: f64) {
         let (text, right) = (fit(text, 126.0), self.layout.width - 24.0);
-        self.paper.lanes.line(line, [70.0, y], [right, y]);
-        let labels = &mut self.paper.labels;
+        self.canvas.lanes.line(line, [70.0, y], [right, y]);
+        let labels = &mut self.canvas.labels;
         labels.group("n", &text, |labels| {
-            let wide = CHARACTER * text.chars().count() as f64 + 12.0;
-            labels.rectangle(pill, [70.0, y - 8.0], [wide, 16.0]);
+            let width = CHAR_WIDTH * text.chars().count() as f64 + 12.0;
+            labels.rectangle(pill, [70.0, y - 8.0], [width, 16.0]);
             labels.text("pill", [76.0, y + 3.0], &text);
         });
     }
 
     fn deliver(&mut self, frame: u64, y: f64) {
-        let Some(message) = self.sent.remove(&frame) else {
+        let Some(message) = self.in_flight.remove(&frame) else {
             return;
         };
-        let (from, to) = self.ends(&message, y);
-        let way = (to[0] - from[0]).abs();
-        self.paper
+        let (from, to) = self.arrow_ends(&message, y);
+        let distance = (to[0] - from[0]).abs();
+        self.canvas
             .arrows
-            .group(group(message.class), &title(&message), |arrows| {
+            .group(css_class(message.class), &title(&message), |arrows| {
                 arrows.line("a", from, to);
-                arrows.head("h", from, to);
+                arrows.arrowhead("h", from, to);
             });
-        self.label(&message, from, way);
+        self.label(&message, from, distance);
     }
 
     /// A message that does not arrive: it is lost at `y`, or still under way.
-    fn cut_short(&mut self, message: Message<'_>, y: f64, is_lost: bool) {
-        let (from, to) = self.ends(&message, y);
-        let way = to[0] - from[0];
-        let end = [from[0] + LOST_WAY * way, y];
+    fn draw_undelivered(&mut self, message: Message<'_>, y: f64, is_lost: bool) {
+        let (from, to) = self.arrow_ends(&message, y);
+        let distance = to[0] - from[0];
+        let end = [from[0] + LOST_ARROW_FRACTION * distance, y];
         let class = if is_lost { "a" } else { "a open" };
-        self.paper
+        self.canvas
             .arrows
-            .group(group(message.class), &title(&message), |arrows| {
+            .group(css_class(message.class), &title(&message), |arrows| {
                 arrows.line(class, from, end);
                 if is_lost {
                     arrows.cross("x", end);
                 }
             });
-        self.label(&message, from, LOST_WAY * way.abs());
+        self.label(&message, from, LOST_ARROW_FRACTION * distance.abs());
     }
 
     /// Where an arrow begins and ends: beside the boxes on its lanes.
-    fn ends(&self, message: &Message<'_>, y: f64) -> ([f64; 2], [f64; 2]) {
+    fn arrow_ends(&self, message: &Message<'_>, y: f64) -> ([f64; 2], [f64; 2]) {
         let (from, to) = (self.layout.x(message.from), self.layout.x(message.to));
-        let side = BOX * (to - from).signum();
+        let side = BOX_HALF_WIDTH * (to - from).signum();
         ([from + side, message.y], [to - side, y])
     }
 
-    fn label(&mut self, message: &Message<'_>, from: [f64; 2], way: f64) {
+    fn label(&mut self, message: &Message<'_>, from: [f64; 2], distance: f64) {
         let goes_right = self.layout.x(message.to) > from[0];
-        let short = fit(message.text, way - 16.0);
+        let short = fit(message.text, distance - 16.0);
         let (class, x) = match goes_right {
             true => ("", from[0] + 6.0),
             false => ("end", from[0] - 6.0),
         };
-        let labels = &mut self.paper.labels;
-        labels.group(group(message.class), &title(message), |labels| {
+        let labels = &mut self.canvas.labels;
+        labels.group(css_class(message.class), &title(message), |labels| {
             labels.text(class, [x, from[1] - 2.5], &short);
         });
     }
 
     /// A transaction is over, or the chart is.
-    fn finish(&mut self, station: usize, ending: Option<Ending>, y: f64) {
+    fn finish(&mut self, station: usize, result: Option<AttemptResult>, y: f64) {
         let Some((since, snapshot)) = self.running.remove(&station) else {
             return;
         };
-        let class = match ending {
-            Some(Ending::Committed(_)) => "t good",
-            Some(Ending::ReadOnly) => "t read",
-            Some(Ending::Conflict(_) | Ending::LogFull | Ending::TooOld) => "t bad",
-            Some(Ending::Lost | Ending::Unknown(_)) => "t gone",
-            Some(Ending::Aborted) | None => "t plain",
+        let class = match result {
+            Some(AttemptResult::Committed(_)) => "t good",
+            Some(AttemptResult::ReadOnly) => "t read",
+            Some(AttemptResult::Conflict(_) | AttemptResult::LogFull | AttemptResult::TooOld) => {
+                "t bad"
+            }
+            Some(AttemptResult::Lost | AttemptResult::Unknown(_)) => "t gone",
+            Some(AttemptResult::Aborted) | None => "t plain",
         };
         let lane = Lane::Station(station);
-        let outcome = ending.map_or("still running".to_owned(), |ending| ending.to_string());
+        let outcome = result.map_or("still running".to_owned(), |result| result.to_string());
         let title = format!("{lane}: a transaction at {snapshot}: {outcome}");
         let x = self.layout.x(lane);
-        self.paper.boxes.group("n", &title, |boxes| {
-            boxes.rectangle(class, [x - BOX, since], [2.0 * BOX, y - since]);
+        self.canvas.boxes.group("n", &title, |boxes| {
+            boxes.rectangle(
+                class,
+                [x - BOX_HALF_WIDTH, since],
+                [2.0 * BOX_HALF_WIDTH, y - since],
+            );
         });
-        self.remark("none", lane, &format!("at {snapshot}"), &title, since);
-        if ending.is_some() {
-            self.remark("none", lane, &outcome, &title, y);
+        self.annotate("none", lane, &format!("at {snapshot}"), &title, since);
+        if result.is_some() {
+            self.annotate("none", lane, &outcome, &title, y);
         }
     }
 
     /// Draws a bar to where the process goes on, or ends.
-    fn thaw(&mut self, lane: Lane, y: f64) {
+    fn end_freeze(&mut self, lane: Lane, y: f64) {
         let Some((since, until)) = self.frozen.remove(&lane) else {
             return;
         };
         let (x, end) = (self.layout.x(lane), self.layout.y(until).min(y));
         let title = format!("{lane} is frozen");
-        self.paper.boxes.group("n", &title, |boxes| {
-            boxes.rectangle("halt", [x - BAR, since], [2.0 * BAR, end - since]);
+        self.canvas.boxes.group("n", &title, |boxes| {
+            boxes.rectangle(
+                "halt",
+                [x - BAR_HALF_WIDTH, since],
+                [2.0 * BAR_HALF_WIDTH, end - since],
+            );
         });
-        self.remark("none", lane, "frozen", &title, since);
+        self.annotate("none", lane, "frozen", &title, since);
     }
 
     /// The process of a lane starts or ends.
-    fn live(&mut self, lane: Lane, is_up: bool, y: f64) {
-        self.thaw(lane, y);
+    fn set_process_state(&mut self, lane: Lane, is_up: bool, y: f64) {
+        self.end_freeze(lane, y);
         // Of its first event in the chart, we learn what it was before.
-        let before = (if is_up { Life::Unborn } else { Life::Up }, HEAD);
-        let now = if is_up { Life::Up } else { Life::Down };
-        let (was, since) = self.lives.insert(lane, (now, y)).unwrap_or(before);
+        let before = (
+            if is_up {
+                ProcessState::NotStarted
+            } else {
+                ProcessState::Up
+            },
+            HEADER_HEIGHT,
+        );
+        let now = if is_up {
+            ProcessState::Up
+        } else {
+            ProcessState::Down
+        };
+        let (was, since) = self.processes.insert(lane, (now, y)).unwrap_or(before);
         self.lifeline(lane, was, since, y);
         if let (false, Lane::Station(station)) = (is_up, lane) {
             self.finish(station, None, y);
         }
     }
 
-    fn lifeline(&mut self, lane: Lane, life: Life, since: f64, until: f64) {
+    fn lifeline(&mut self, lane: Lane, state: ProcessState, since: f64, until: f64) {
         let x = self.layout.x(lane);
-        let class = match life {
-            Life::Unborn => "lane unborn",
-            Life::Up => "lane",
-            Life::Down => "down",
+        let class = match state {
+            ProcessState::NotStarted => "lane unborn",
+            ProcessState::Up => "lane",
+            ProcessState::Down => "down",
         };
-        self.paper.lanes.line(class, [x, since], [x, until]);
+        self.canvas.lanes.line(class, [x, since], [x, until]);
     }
 }
 
-fn group(class: Class) -> &'static str {
+fn css_class(class: MessageClass) -> &'static str {
     match class {
-        Class::Session => "m session",
-        Class::Commit => "m commit",
-        Class::Page => "m page",
-        Class::Stream => "m stream",
-        Class::Beat => "m beat",
+        MessageClass::Session => "m session",
+        MessageClass::Commit => "m commit",
+        MessageClass::Page => "m page",
+        MessageClass::Stream => "m stream",
+        MessageClass::Heartbeat => "m beat",
     }
 }
 
@@ -328,14 +356,14 @@ fn title(message: &Message<'_>) -> String {
     format!("{} to {}: {}", message.from, message.to, message.text)
 }
 
-fn plate(layout: &Layout, paper: &mut Paper, lane: Lane) {
+fn draw_lane_header(layout: &Layout, canvas: &mut Canvas, lane: Lane) {
     let (x, name) = (layout.x(lane), lane.to_string());
     let class = if lane == Lane::Leader {
         "plate leader"
     } else {
         "plate"
     };
-    let labels = &mut paper.labels;
-    labels.rectangle(class, [x - 44.0, HEAD - 30.0], [88.0, 24.0]);
-    labels.text("name", [x, HEAD - 14.0], &name);
+    let labels = &mut canvas.labels;
+    labels.rectangle(class, [x - 44.0, HEADER_HEIGHT - 30.0], [88.0, 24.0]);
+    labels.text("name", [x, HEADER_HEIGHT - 14.0], &name);
 }

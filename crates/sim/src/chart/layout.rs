@@ -6,14 +6,14 @@ use std::collections::BTreeSet;
 
 use plurix_protocol::{Span, Time};
 
-use crate::trace::{Entry, Kind, Lane};
+use crate::trace::{Entry, EntryKind, Lane};
 
 /// Left of the lanes: times and faults. Right of them: what stations on the right do.
 pub(super) const MARGIN: f64 = 214.0;
 /// Above the lanes: title and names.
-pub(super) const HEAD: f64 = 96.0;
+pub(super) const HEADER_HEIGHT: f64 = 96.0;
 /// A pause of ten times the length takes so much more.
-const DECADE: f64 = 7.0;
+const PIXELS_PER_DECADE: f64 = 7.0;
 
 /// The places of everything.
 pub(super) struct Layout {
@@ -41,12 +41,12 @@ impl Layout {
             4..=5 => 270.0,
             _ => 220.0,
         };
-        let mut y = HEAD + 24.0;
+        let mut y = HEADER_HEIGHT + 24.0;
         let mut before = entries.first().map_or(Time(0), |entry| entry.time);
         let rows = entries
             .iter()
             .map(|entry| {
-                y += pause(entry.time.since(before));
+                y += gap_height(entry.time.since(before));
                 before = entry.time;
                 let [above, below] = height(&entry.kind);
                 y += above;
@@ -103,36 +103,36 @@ impl Layout {
 }
 
 /// The lane that an event needs beside the leader's, if any.
-fn lane(kind: &Kind) -> Option<Lane> {
+fn lane(kind: &EntryKind) -> Option<Lane> {
     match *kind {
-        Kind::Sent { from, to, .. } => Some(from.max(to)),
-        Kind::Delivered { to: lane, .. }
-        | Kind::Started(lane)
-        | Kind::Ended(lane)
-        | Kind::Remark(lane)
-        | Kind::Frozen { lane, .. } => Some(lane),
-        Kind::Began { station, .. } | Kind::Finished { station, .. } => {
+        EntryKind::Sent { from, to, .. } => Some(from.max(to)),
+        EntryKind::Delivered { to: lane, .. }
+        | EntryKind::Started(lane)
+        | EntryKind::Ended(lane)
+        | EntryKind::Remark(lane)
+        | EntryKind::Frozen { lane, .. } => Some(lane),
+        EntryKind::Began { station, .. } | EntryKind::Finished { station, .. } => {
             Some(Lane::Station(station))
         }
-        Kind::Note
-        | Kind::Vanished { .. }
-        | Kind::Fault { .. }
-        | Kind::Healed
-        | Kind::Logged { .. } => None,
+        EntryKind::Note
+        | EntryKind::Dropped { .. }
+        | EntryKind::Fault { .. }
+        | EntryKind::Healed
+        | EntryKind::Logged { .. } => None,
     }
 }
 
-fn pause(span: Span) -> f64 {
-    DECADE * (1.0 + span.0 as f64 / 1000.0).log10()
+fn gap_height(span: Span) -> f64 {
+    PIXELS_PER_DECADE * (1.0 + span.0 as f64 / 1000.0).log10()
 }
 
 /// The room that an event needs above and below its row.
-fn height(kind: &Kind) -> [f64; 2] {
+fn height(kind: &EntryKind) -> [f64; 2] {
     match kind {
-        Kind::Vanished { .. } => [0.0, 0.0],
-        Kind::Delivered { .. } => [3.0, 3.0],
-        Kind::Fault { .. } | Kind::Healed => [12.0, 12.0],
-        Kind::Sent { .. } => [13.0, 3.0],
+        EntryKind::Dropped { .. } => [0.0, 0.0],
+        EntryKind::Delivered { .. } => [3.0, 3.0],
+        EntryKind::Fault { .. } | EntryKind::Healed => [12.0, 12.0],
+        EntryKind::Sent { .. } => [13.0, 3.0],
         _ => [9.0, 5.0],
     }
 }

@@ -13,29 +13,29 @@
 //! Source of the notation: ITU-T Z.120, Message Sequence Chart.
 
 mod draw;
+mod html;
 mod layout;
-mod page;
-mod paper;
+mod svg;
 
 use std::fmt::Write as _;
 
-use crate::story::Story;
+use crate::recorded_run::RecordedRun;
 use draw::draw;
 use layout::Layout;
-use paper::{Paper, escape, wrap};
+use svg::{Canvas, escape, wrap};
 
 /// The look, shared by both formats. Colours have names, so that a page can change them.
 const STYLE: &str = include_str!("chart.css");
 
-impl Story {
+impl RecordedRun {
     /// The chart as an SVG document.
     #[must_use]
     pub fn svg(&self) -> String {
         let layout = self.layout();
-        let mut paper = Paper::default();
-        draw(self, &layout, &mut paper);
-        let violation = self.violation(&layout, &mut paper);
-        let (width, height) = (layout.width, layout.bottom + violation + 30.0);
+        let mut canvas = Canvas::default();
+        draw(self, &layout, &mut canvas);
+        let banner_height = self.draw_violation(&layout, &mut canvas);
+        let (width, height) = (layout.width, layout.bottom + banner_height + 30.0);
         let title = escape(&self.title());
         let mut svg = format!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" class=\"chart\" \
@@ -52,7 +52,7 @@ impl Story {
                 "<text class=\"muted\" x=\"24\" y=\"50\">{skipped} earlier events are not shown</text>"
             );
         }
-        svg.push_str(&paper.finish());
+        svg.push_str(&canvas.finish());
         svg.push_str("</svg>\n");
         svg
     }
@@ -60,7 +60,7 @@ impl Story {
     /// The chart as a page that needs nothing else.
     #[must_use]
     pub fn html(&self) -> String {
-        page::page(&self.title(), &self.svg())
+        html::page(&self.title(), &self.svg())
     }
 
     /// The events as lines, and the violation.
@@ -79,31 +79,31 @@ impl Story {
     }
 
     fn title(&self) -> String {
-        let (report, tally) = (&self.report, &self.report.tally);
+        let (report, stats) = (&self.report, &self.report.stats);
         format!(
             "Plurix simulation, seed {}{}: {} events, {:.3} ms, {} commits, {} faults",
             report.seed,
             report.mask,
-            tally.events,
+            stats.events,
             report.virtual_ns as f64 / 1e6,
-            tally.commits,
-            tally.faults
+            stats.commits,
+            stats.faults
         )
     }
 
     /// Draws what the oracle saw below everything else; returns how much room that takes.
-    fn violation(&self, layout: &Layout, paper: &mut Paper) -> f64 {
+    fn draw_violation(&self, layout: &Layout, canvas: &mut Canvas) -> f64 {
         let Some(failure) = &self.report.failure else {
             return 0.0;
         };
-        let wide = layout.width - 48.0;
+        let banner_width = layout.width - 48.0;
         let text = format!("VIOLATION  {failure}");
-        let lines = wrap(&text, wide - 40.0);
+        let lines = wrap(&text, banner_width - 40.0);
         let height = 16.0 * lines.len() as f64 + 18.0;
         let top = layout.bottom + 8.0;
-        let labels = &mut paper.labels;
+        let labels = &mut canvas.labels;
         labels.group("violation", &text, |labels| {
-            labels.rectangle("banner", [24.0, top], [wide, height]);
+            labels.rectangle("banner", [24.0, top], [banner_width, height]);
             for (index, line) in lines.iter().enumerate() {
                 let y = top + 20.0 + 16.0 * index as f64;
                 labels.text("alarm", [40.0, y], line);
@@ -118,7 +118,7 @@ mod tests {
     use crate::{Mask, Options, record};
 
     #[test]
-    fn a_chart_is_well_formed_and_says_everything() {
+    fn chart_is_well_formed_and_complete() {
         let options = Options {
             mask: Mask {
                 until_event: Some(2000),
@@ -126,15 +126,15 @@ mod tests {
             },
             ..Options::default()
         };
-        let story = record(7, &options, 500, false);
-        let svg = story.svg();
+        let run = record(7, &options, 500, false);
+        let svg = run.svg();
         for tag in ["g", "text", "title", "svg", "style"] {
             let opened =
                 svg.matches(&format!("<{tag}>")).count() + svg.matches(&format!("<{tag} ")).count();
             assert_eq!(opened, svg.matches(&format!("</{tag}>")).count(), "{tag}");
         }
         assert!(!svg.contains("NaN") && !svg.contains("inf"));
-        assert!(story.html().contains(svg.trim_start()));
-        assert_eq!(story.text().lines().count(), 500);
+        assert!(run.html().contains(svg.trim_start()));
+        assert_eq!(run.text().lines().count(), 500);
     }
 }

@@ -3,60 +3,63 @@
 
 use std::io::IsTerminal as _;
 
-use plurix_sim::{Options, Progress, Report, Stage, record, shrink};
+use plurix_sim::{Options, Progress, Report, Target, record, shrink};
 
-use super::{now, write_story};
-use crate::Runs;
+use super::{now, write_trace};
+use crate::RunArgs;
 
 /// Lines of the trace in the report.
 const TAIL_LINES: usize = 40;
 
-/// Prints the report to the standard error; shrinks the run first unless it `stays`, and writes
+/// Prints the report to the standard error; shrinks the run first unless it `skip_shrinking`, and writes
 /// the chart of the shrunk run if a file is asked for.
-pub(crate) fn explain(
+pub(crate) fn report_failure(
     failed: Report,
-    arguments: &Runs,
+    arguments: &RunArgs,
     options: &Options,
-    stays: bool,
+    skip_shrinking: bool,
 ) -> anyhow::Result<()> {
     let Some(failure) = failed.failure.clone() else {
         return Ok(());
     };
     eprintln!("\nseed {} failed: {failure}", failed.seed);
-    let as_run = command(&failed, arguments, options);
+    let original = command(&failed, arguments, options);
     // Two runs that differ need not fail a third time.
-    let stays = stays || arguments.shrink.no_shrink || arguments.twice;
-    let (before, report) = if stays {
+    let skip_shrinking = skip_shrinking || arguments.shrink.no_shrink || arguments.twice;
+    let (before, report) = if skip_shrinking {
         (None, failed)
     } else {
-        (Some(size(&failed)), shrunk(failed, arguments, options))
+        (
+            Some(size(&failed)),
+            shrink_with_progress(failed, arguments, options),
+        )
     };
     let masked = Options {
         mask: report.mask.clone(),
         ..options.clone()
     };
     let last = arguments.output.trace_last.max(TAIL_LINES);
-    let story = record(report.seed, &masked, last, false);
+    let recorded = record(report.seed, &masked, last, false);
     eprintln!("\nThe end of its trace, times in milliseconds:");
-    let lines: Vec<String> = story.lines().collect();
+    let lines: Vec<String> = recorded.lines().collect();
     for line in &lines[lines.len().saturating_sub(TAIL_LINES)..] {
         eprintln!("{line}");
     }
-    if let Some(failure) = &story.report.failure {
+    if let Some(failure) = &recorded.report.failure {
         eprintln!("VIOLATION {failure}");
     }
     if let Some(before) = before {
         eprintln!("\nShrunk from {before}\n       to   {}.", size(&report));
     }
-    if let Some(file) = arguments.trace_file().filter(|_| !stays) {
-        write_story(&story, file)?;
+    if let Some(file) = arguments.trace_file().filter(|_| !skip_shrinking) {
+        write_trace(&recorded, file)?;
         eprintln!("{} shows the shrunk run.", file.display());
     }
     let shortest = command(&report, arguments, options);
-    if shortest == as_run {
-        eprintln!("\nRepeat it with\n  {as_run}");
+    if shortest == original {
+        eprintln!("\nRepeat it with\n  {original}");
     } else {
-        eprintln!("\nRepeat the run that failed with\n  {as_run}");
+        eprintln!("\nRepeat the run that failed with\n  {original}");
         eprintln!("and the shrunk one with\n  {shortest}");
     }
     eprintln!("Add --trace to print every event, or --trace run.html for a chart.");
@@ -64,9 +67,9 @@ pub(crate) fn explain(
 }
 
 /// The command that repeats exactly this run.
-fn command(report: &Report, arguments: &Runs, options: &Options) -> String {
+fn command(report: &Report, arguments: &RunArgs, options: &Options) -> String {
     // Only a build of its own has bugs to plant.
-    let (program, canary) = match arguments.canary {
+    let (program, mutant) = match arguments.canary {
         Some(bug) => (
             "target/canary/quick/plurix-sim",
             format!(" --canary {}", bug.name()),
@@ -74,7 +77,7 @@ fn command(report: &Report, arguments: &Runs, options: &Options) -> String {
         None => ("cargo xtask sim", String::new()),
     };
     let twice = if arguments.twice { " --twice" } else { "" };
-    let alone = if options.black_box_alone {
+    let black_box = if options.black_box_only {
         " --black-box-alone"
     } else {
         ""
@@ -83,33 +86,33 @@ fn command(report: &Report, arguments: &Runs, options: &Options) -> String {
         0 => String::new(),
         commits => format!(" --commits {commits}"),
     };
-    let stage = match options.stage {
-        Stage::Cluster => "",
-        Stage::Team => " team",
-        Stage::Servers => " servers",
+    let target = match options.target {
+        Target::Cluster => "",
+        Target::Team => " team",
+        Target::Servers => " servers",
     };
     let (seed, mask) = (report.seed, &report.mask);
-    format!("{program}{stage} --seed {seed}{mask}{canary}{alone}{commits}{twice}")
+    format!("{program}{target} --seed {seed}{mask}{mutant}{black_box}{commits}{twice}")
 }
 
 fn size(report: &Report) -> String {
     let only = report.mask.stations.as_ref();
     let stations = only.map_or(report.stations, |only| only.0.len());
-    let tally = &report.tally;
+    let stats = &report.stats;
     format!(
         "{} events, {stations} stations, {} faults, {:.3} ms",
-        tally.events,
-        tally.faults,
+        stats.events,
+        stats.faults,
         report.virtual_ns as f64 / 1e6
     )
 }
 
-fn shrunk(failed: Report, arguments: &Runs, options: &Options) -> Report {
+fn shrink_with_progress(failed: Report, arguments: &RunArgs, options: &Options) -> Report {
     let (runs_max, time_max) = (arguments.shrink.shrink_runs, arguments.shrink.shrink_for);
     let started = now();
-    let shown = std::io::stderr().is_terminal();
-    let mut go_on = |progress: &Progress<'_>| {
-        if shown {
+    let is_terminal = std::io::stderr().is_terminal();
+    let mut should_continue = |progress: &Progress<'_>| {
+        if is_terminal {
             let runs = progress.runs;
             eprint!(
                 "\r\x1b[Kshrinking, {runs} runs: {}",
@@ -122,8 +125,8 @@ fn shrunk(failed: Report, arguments: &Runs, options: &Options) -> Report {
         "Shrinking it, by at most {runs_max} runs and {} s.",
         time_max.as_secs()
     );
-    let report = shrink(failed, options, &mut go_on);
-    if shown {
+    let report = shrink(failed, options, &mut should_continue);
+    if is_terminal {
         eprint!("\r\x1b[K");
     }
     report

@@ -2,17 +2,17 @@
 //! them reaches a run.
 
 pub(crate) mod failure;
-pub(crate) mod many;
-pub(crate) mod one;
+pub(crate) mod many_seeds;
 pub(crate) mod pool;
 pub(crate) mod scale;
+pub(crate) mod single_seed;
 mod summary;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use plurix_sim::Story;
+use plurix_sim::RecordedRun;
 
 #[allow(
     clippy::disallowed_methods,
@@ -53,12 +53,12 @@ pub(crate) fn parse_trace(text: &str) -> Result<PathBuf, String> {
 }
 
 /// Writes the story in the format that the file's name asks for.
-pub(crate) fn write_story(story: &Story, file: &Path) -> anyhow::Result<()> {
+pub(crate) fn write_trace(run: &RecordedRun, file: &Path) -> anyhow::Result<()> {
     let extension = file.extension().and_then(|e| e.to_str());
     let text = match extension {
-        Some("html") => story.html(),
-        Some("svg") => story.svg(),
-        _ => story.text(),
+        Some("html") => run.html(),
+        Some("svg") => run.svg(),
+        _ => run.text(),
     };
     std::fs::write(file, text).with_context(|| format!("cannot write {}", file.display()))
 }
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_read_with_their_units() {
+    fn parses_durations_with_units() {
         for (text, seconds) in [("90", 90), ("90s", 90), ("3m", 180), ("1h", 3600)] {
             assert_eq!(parse_duration(text), Ok(Duration::from_secs(seconds)));
         }

@@ -14,9 +14,9 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 /// So often the caller is asked even if none is done.
-const TURN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Calls `run` with each of the `numbers`, on `jobs` threads. Calls `turn` with what it returns, in order, and with
+/// Calls `run` with each of the `numbers`, on `jobs` threads. Calls `on_result` with what it returns, in order, and with
 /// nothing now and then; after that has returned `Break`, what has begun is still finished and
 /// reported, unless a report was what it broke at.
 #[allow(
@@ -27,7 +27,7 @@ pub(crate) fn run<R: Send>(
     numbers: Range<u64>,
     jobs: usize,
     run: impl Fn(u64) -> R + Sync,
-    mut turn: impl FnMut(Option<R>) -> ControlFlow<()>,
+    mut on_result: impl FnMut(Option<R>) -> ControlFlow<()>,
 ) {
     let next = AtomicU64::new(numbers.start);
     let stopped = AtomicBool::new(false);
@@ -46,22 +46,22 @@ pub(crate) fn run<R: Send>(
             });
         }
         drop(sender);
-        let mut early = BTreeMap::new();
-        let mut due = numbers.start;
+        let mut out_of_order = BTreeMap::new();
+        let mut next_to_report = numbers.start;
         loop {
-            match reports.recv_timeout(TURN) {
+            match reports.recv_timeout(POLL_INTERVAL) {
                 Ok((number, report)) => {
-                    early.insert(number, report);
+                    out_of_order.insert(number, report);
                 }
                 Err(mpsc::RecvTimeoutError::Timeout) => {}
                 Err(mpsc::RecvTimeoutError::Disconnected) => return,
             }
-            if turn(None).is_break() {
+            if on_result(None).is_break() {
                 stopped.store(true, Ordering::Relaxed);
             }
-            while let Some(report) = early.remove(&due) {
-                due += 1;
-                if turn(Some(report)).is_break() {
+            while let Some(report) = out_of_order.remove(&next_to_report) {
+                next_to_report += 1;
+                if on_result(Some(report)).is_break() {
                     stopped.store(true, Ordering::Relaxed);
                     return;
                 }

@@ -3,15 +3,15 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use plurix_sim::{Figures, scale};
+use plurix_sim::{ScaleMetrics, measure_scale};
 
 use rustix::time::{ClockId, clock_gettime};
 
 /// A name, and what stands in its row.
-type Row = (&'static str, fn(&Figures) -> f64);
+type Row = (&'static str, fn(&ScaleMetrics) -> f64);
 
 /// Bytes a second that a link of 10 Gbit/s carries.
-const LINK_BYTES: f64 = 1.25e9;
+const LINK_BYTES_PER_SECOND: f64 = 1.25e9;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ScaleOptions {
@@ -41,8 +41,8 @@ pub(crate) fn run(options: &ScaleOptions) -> anyhow::Result<ExitCode> {
     );
     let mut all = Vec::new();
     for stations in &options.stations {
-        let round = |_| scale(usize::from(*stations), options.commits, &processor_time);
-        let mut rounds: Vec<Figures> = (0..options.rounds).map(round).collect();
+        let round = |_| measure_scale(usize::from(*stations), options.commits, &thread_cpu_time);
+        let mut rounds: Vec<ScaleMetrics> = (0..options.rounds).map(round).collect();
         rounds.sort_by_key(|figures| figures.leader_ns + figures.codec_ns);
         let median = rounds.swap_remove(options.rounds / 2);
         if options.json {
@@ -57,7 +57,7 @@ pub(crate) fn run(options: &ScaleOptions) -> anyhow::Result<ExitCode> {
 }
 
 /// What this thread has computed so far; whoever else uses the machine does not count.
-fn processor_time() -> Duration {
+fn thread_cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(
         time.tv_sec.unsigned_abs(),
@@ -65,7 +65,7 @@ fn processor_time() -> Duration {
     )
 }
 
-fn print(all: &[Figures]) {
+fn print(all: &[ScaleMetrics]) {
     println!(
         "| for each commit | {} |",
         cells(all, |f| format!("{} stations", f.stations))
@@ -103,24 +103,25 @@ fn print(all: &[Figures]) {
     );
     println!(
         "| one core ends at, commits/s | {} |",
-        cells(all, |f| format!("{:.0}", core(f)))
+        cells(all, |f| format!("{:.0}", cpu_limit(f)))
     );
     println!(
         "| 10 Gbit/s end at, commits/s | {} |",
-        cells(all, |f| format!("{:.0}", link(f)))
+        cells(all, |f| format!("{:.0}", link_limit(f)))
     );
 }
 
-fn cells(all: &[Figures], cell: impl Fn(&Figures) -> String) -> String {
+fn cells(all: &[ScaleMetrics], cell: impl Fn(&ScaleMetrics) -> String) -> String {
     all.iter().map(cell).collect::<Vec<_>>().join(" | ")
 }
 
 /// What one core could order if it did nothing else.
-fn core(figures: &Figures) -> f64 {
+fn cpu_limit(figures: &ScaleMetrics) -> f64 {
     1e9 / figures.per_commit(figures.leader_ns + figures.codec_ns)
 }
 
 /// What the leader's link could carry.
-fn link(figures: &Figures) -> f64 {
-    LINK_BYTES / figures.per_commit(figures.to_stations.bytes.max(figures.to_leader.bytes))
+fn link_limit(figures: &ScaleMetrics) -> f64 {
+    LINK_BYTES_PER_SECOND
+        / figures.per_commit(figures.to_stations.bytes.max(figures.to_leader.bytes))
 }

@@ -5,26 +5,26 @@ use std::io::IsTerminal as _;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use plurix_sim::{Mark, Report, Stage, Tally};
+use plurix_sim::{CoveragePoint, Report, RunStats, Target};
 use serde::Serialize;
 
 use super::now;
 
 /// How often the line is renewed on a terminal, and printed anew elsewhere.
-const LINE_EVERY: Duration = Duration::from_millis(500);
-const PRINT_EVERY: Duration = Duration::from_secs(20);
+const TERMINAL_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+const LOG_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The sum of all runs so far.
 #[derive(Debug)]
-pub(super) struct Sum {
+pub(super) struct Totals {
     seeds: Range<u64>,
     jobs: usize,
     started: Instant,
     printed: Instant,
     done: u64,
     virtual_ns: u64,
-    tally: Tally,
-    stage: Stage,
+    stats: RunStats,
+    target: Target,
 }
 
 #[derive(Serialize)]
@@ -37,21 +37,21 @@ struct Summary<'a> {
     events_per_second: f64,
     virtual_hours: f64,
     virtual_hours_per_minute: f64,
-    tally: &'a Tally,
+    stats: &'a RunStats,
 }
 
-impl Sum {
-    pub(super) fn new(seeds: Range<u64>, jobs: usize, stage: Stage) -> Self {
+impl Totals {
+    pub(super) fn new(seeds: Range<u64>, jobs: usize, target: Target) -> Self {
         let started = now();
         Self {
-            stage,
+            target,
             seeds,
             jobs,
             started,
             printed: started,
             done: 0,
             virtual_ns: 0,
-            tally: Tally::default(),
+            stats: RunStats::default(),
         }
     }
 
@@ -62,7 +62,7 @@ impl Sum {
     pub(super) fn add(&mut self, report: &Report) {
         self.done += 1;
         self.virtual_ns += report.virtual_ns;
-        self.tally += &report.tally;
+        self.stats += &report.stats;
     }
 
     fn summary(&self, failed: bool) -> Summary<'_> {
@@ -74,10 +74,10 @@ impl Sum {
             passed: !failed,
             jobs: self.jobs,
             seconds,
-            events_per_second: self.tally.events as f64 / seconds,
+            events_per_second: self.stats.events as f64 / seconds,
             virtual_hours: hours,
             virtual_hours_per_minute: hours * 60.0 / seconds,
-            tally: &self.tally,
+            stats: &self.stats,
         }
     }
 
@@ -94,14 +94,14 @@ impl Sum {
         } else {
             "all passed"
         };
-        let (seeds, from, tally) = (summary.seeds, summary.first_seed, summary.tally);
+        let (seeds, from, stats) = (summary.seeds, summary.first_seed, summary.stats);
         println!(
             "{seeds} seeds from {from} in {:.1} s, {} at a time: {end}",
             summary.seconds, summary.jobs
         );
         println!(
             "  {} events, {:.0} a second; {:.3} virtual hours, {:.2} in a real minute",
-            tally.events,
+            stats.events,
             summary.events_per_second,
             summary.virtual_hours,
             summary.virtual_hours_per_minute
@@ -109,34 +109,41 @@ impl Sum {
         if failed {
             return Ok(());
         }
-        match self.stage {
-            Stage::Cluster => print_transactions(tally),
-            Stage::Team => println!("  {} misses, {} bytes sent", tally.misses, tally.bytes),
-            Stage::Servers => println!(
+        match self.target {
+            Target::Cluster => print_transactions(stats),
+            Target::Team => println!("  {} misses, {} bytes sent", stats.misses, stats.bytes),
+            Target::Servers => println!(
                 "  {} commits, {} answered, {} reads, {} ends of processes",
-                tally.commits, tally.answered, tally.read_only, tally.leader_ends
+                stats.commits, stats.acknowledged, stats.read_only, stats.leader_exits
             ),
         }
-        println!("  {} faults: {}", tally.faults, listed(&tally.struck));
-        println!("  scripts: {}", listed(&tally.scripts));
+        println!(
+            "  {} faults: {}",
+            stats.faults,
+            format_counts(&stats.faults_by_kind)
+        );
+        println!("  scripts: {}", format_counts(&stats.scripts));
         println!("  edges reached, in all:");
-        let marks = match self.stage {
-            Stage::Cluster => Mark::ALL.to_vec(),
-            Stage::Team => [Mark::TEAM, &[Mark::CheckpointTaken]].concat(),
-            Stage::Servers => {
-                let others = [Mark::CheckpointTaken, Mark::GenerationRaised];
-                [Mark::SERVERS, &others].concat()
+        let points = match self.target {
+            Target::Cluster => CoveragePoint::CLUSTER.to_vec(),
+            Target::Team => [CoveragePoint::TEAM, &[CoveragePoint::CheckpointTaken]].concat(),
+            Target::Servers => {
+                let others = [
+                    CoveragePoint::CheckpointTaken,
+                    CoveragePoint::GenerationRaised,
+                ];
+                [CoveragePoint::SERVERS, &others].concat()
             }
         };
-        for pair in marks.chunks(2) {
-            let cells = pair.iter().map(|mark| {
-                let count = tally.marks.get(mark).copied().unwrap_or_default();
+        for pair in points.chunks(2) {
+            let cells = pair.iter().map(|point| {
+                let count = stats.coverage.get(point).copied().unwrap_or_default();
                 let count = if count == 0 {
                     "never".to_owned()
                 } else {
                     count.to_string()
                 };
-                format!("{:<30} {count:>9}", mark.name())
+                format!("{:<30} {count:>9}", point.name())
             });
             println!("    {}", cells.collect::<Vec<_>>().join("    ").trim_end());
         }
@@ -144,7 +151,7 @@ impl Sum {
     }
 }
 
-fn listed(counts: &BTreeMap<&'static str, u64>) -> String {
+fn format_counts(counts: &BTreeMap<&'static str, u64>) -> String {
     let kinds = counts.iter();
     let kinds: Vec<String> = kinds
         .map(|(kind, count)| format!("{kind} {count}"))
@@ -152,48 +159,52 @@ fn listed(counts: &BTreeMap<&'static str, u64>) -> String {
     kinds.join(", ")
 }
 
-fn print_transactions(tally: &Tally) {
+fn print_transactions(stats: &RunStats) {
     println!(
         "  {} transactions: {} commits, {} conflicts, {} only read, {} aborted, {} lost, \
              {} of unknown fate; {} misses; {} entries of outboxes delivered; {} operations on \
              collections",
-        tally.attempts,
-        tally.commits,
-        tally.conflicts,
-        tally.read_only,
-        tally.aborts,
-        tally.lost,
-        tally.unknown,
-        tally.misses,
-        tally.delivered,
-        tally.operations
+        stats.attempts,
+        stats.commits,
+        stats.conflicts,
+        stats.read_only,
+        stats.aborts,
+        stats.lost,
+        stats.unknown,
+        stats.misses,
+        stats.delivered,
+        stats.operations
     );
     println!(
         "  histories judged by what programs saw alone: {} explained, {} undecided, {} went back",
-        tally.explained, tally.undecided, tally.went_back
+        stats.histories_valid, stats.histories_undecided, stats.histories_rolled_back
     );
 }
 
 /// Shows now and then how far it is.
-pub(super) fn progress_line(sum: &mut Sum, json: bool) {
+pub(super) fn progress_line(totals: &mut Totals, json: bool) {
     let terminal = std::io::stderr().is_terminal();
-    let every = if terminal { LINE_EVERY } else { PRINT_EVERY };
-    if json || now() - sum.printed < every {
+    let interval = if terminal {
+        TERMINAL_REFRESH_INTERVAL
+    } else {
+        LOG_INTERVAL
+    };
+    if json || now() - totals.printed < interval {
         return;
     }
-    sum.printed = now();
-    let of = match sum.seeds.end {
+    totals.printed = now();
+    let of = match totals.seeds.end {
         u64::MAX => String::new(),
-        end => format!("/{}", end - sum.seeds.start),
+        end => format!("/{}", end - totals.seeds.start),
     };
-    let summary = sum.summary(false);
+    let summary = totals.summary(false);
     let line = format!(
         "{}{of} seeds: {:.0} events/s, {:.2} virtual hours a minute, {} commits, {} faults",
-        sum.done,
+        totals.done,
         summary.events_per_second,
         summary.virtual_hours_per_minute,
-        sum.tally.commits,
-        sum.tally.faults
+        totals.stats.commits,
+        totals.stats.faults
     );
     if terminal {
         eprint!("\r\x1b[K{line}");

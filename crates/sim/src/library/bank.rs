@@ -3,8 +3,8 @@
 
 use plurix::{Ptr, Result, Station};
 
-use super::program::{Draws, Program};
-use super::report::{Desk, Recorded};
+use super::program::{Program, ProgramRandom};
+use super::report::{Env, RecordedTx};
 
 const ORACLE: &str = "bank";
 const ROOT: &str = "accounts";
@@ -17,52 +17,52 @@ const BALANCE: u64 = 1_000;
 pub(super) struct Bank;
 
 /// The accounts; made by whoever comes first.
-fn accounts(record: &mut Recorded<'_, '_>) -> Result<Ptr<[u64]>> {
-    record.root(ROOT, &[BALANCE; ACCOUNTS])
+fn accounts(recorded: &mut RecordedTx<'_, '_>) -> Result<Ptr<[u64]>> {
+    recorded.root(ROOT, &[BALANCE; ACCOUNTS])
 }
 
-fn audit(station: &mut Station, desk: &Desk) -> Result<()> {
-    let (sum, at) = desk.transaction(station, |record| {
-        let accounts = accounts(record)?;
-        let sum = record.slice(accounts)?.iter().sum::<u64>();
-        Ok((sum, record.tx.snapshot()))
+fn audit(station: &mut Station, env: &Env) -> Result<()> {
+    let (sum, at) = env.transaction(station, |recorded| {
+        let accounts = accounts(recorded)?;
+        let sum = recorded.slice(accounts)?.iter().sum::<u64>();
+        Ok((sum, recorded.tx.snapshot()))
     })?;
     if sum != BALANCE * ACCOUNTS as u64 {
-        desk.broken(ORACLE, format!("the accounts hold {sum} at {at}"));
+        env.report_violation(ORACLE, format!("the accounts hold {sum} at {at}"));
     }
     Ok(())
 }
 
 impl Program for Bank {
-    fn turn(&mut self, station: &mut Station, desk: &Desk, random: &mut Draws) -> Result<()> {
+    fn step(&mut self, station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<()> {
         if random.chance(20) {
-            return audit(station, desk);
+            return audit(station, env);
         }
         let [from, to] = [0; 2].map(|_| random.below(ACCOUNTS as u64) as usize);
         let amount = random.within(1..100);
-        let gives_up = random.chance(5);
+        let aborts = random.chance(5);
         let think = random.chance(30).then(|| random.think());
-        desk.transaction(station, |record| {
-            let accounts = accounts(record)?;
+        env.transaction(station, |recorded| {
+            let accounts = accounts(recorded)?;
             let account = |index| accounts.get(index).expect("an index below the length");
-            let rest = record.get(account(from))?;
-            if rest < amount || from == to {
+            let balance = recorded.get(account(from))?;
+            if balance < amount || from == to {
                 return Ok(());
             }
-            record.set(account(from), rest - amount)?;
+            recorded.set(account(from), balance - amount)?;
             if let Some(span) = think {
-                desk.think(span);
+                env.think(span);
             }
-            let sum = record.get(account(to))? + amount;
-            record.set(account(to), sum)?;
-            if gives_up {
-                return Err(record.abort("the program has changed its mind"));
+            let sum = recorded.get(account(to))? + amount;
+            recorded.set(account(to), sum)?;
+            if aborts {
+                return Err(recorded.abort("the program has changed its mind"));
             }
             Ok(())
         })
     }
 
-    fn inspect(&mut self, station: &mut Station, desk: &Desk) -> Result<()> {
-        audit(station, desk)
+    fn final_check(&mut self, station: &mut Station, env: &Env) -> Result<()> {
+        audit(station, env)
     }
 }

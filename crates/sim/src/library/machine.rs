@@ -18,8 +18,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use plurix::host::{Host, Link, Service};
 use plurix::net::{ConnectError, NetError};
+use plurix::platform::{Link, Platform, Service};
 use plurix_protocol::{Span, Time};
 use plurix_wire::handshake::Rejection;
 use plurix_wire::message::{ToLeader, ToStation};
@@ -29,7 +29,7 @@ use super::report::Report;
 use crate::world::Phase;
 
 /// More looks than this at one moment mean that the library never comes to rest.
-const LOOKS_AT_ONCE_MAX: u32 = 100_000;
+const MAX_POLLS_PER_INSTANT: u32 = 100_000;
 /// The wait of a read that has nothing else to do.
 const SHORT_WAIT: Duration = Duration::from_millis(20);
 
@@ -44,7 +44,7 @@ pub(super) enum Pause {
 
 /// Something that the process did, in order.
 #[derive(Debug)]
-pub(super) enum Doing {
+pub(super) enum Effect {
     /// It made its connection with this number, of its own count.
     Connect(u64),
     Send(u64, ToLeader),
@@ -62,18 +62,18 @@ struct State {
     /// What clocks show at virtual time zero; only differences mean anything.
     origin: Instant,
     now: Time,
-    looks_at_once: u32,
+    polls_this_instant: u32,
     /// The process was killed.
-    is_dead: bool,
+    is_killed: bool,
     /// Whether somebody accepts connections.
     server_is_up: bool,
     phase: Phase,
     cluster: ClusterId,
-    connections: u64,
+    connection_count: u64,
     /// The connection that is open, if one is, and what has arrived on it.
     open: Option<u64>,
     input: VecDeque<Vec<u8>>,
-    doings: VecDeque<Doing>,
+    effects: VecDeque<Effect>,
     service: Option<Service>,
 }
 
@@ -90,15 +90,15 @@ impl Machine {
         Self(Arc::new(Mutex::new(State {
             origin: origin(),
             now: Time(0),
-            looks_at_once: 0,
-            is_dead: false,
+            polls_this_instant: 0,
+            is_killed: false,
             server_is_up: false,
             phase: Phase::Chaos,
             cluster,
-            connections: 0,
+            connection_count: 0,
             open: None,
             input: VecDeque::new(),
-            doings: VecDeque::new(),
+            effects: VecDeque::new(),
             service: None,
         })))
     }
@@ -108,24 +108,24 @@ impl Machine {
     }
 
     /// The simulation tells the process how things are.
-    pub(super) fn tell(&self, now: Time, server_is_up: bool, phase: Phase) {
+    pub(super) fn update(&self, now: Time, server_is_up: bool, phase: Phase) {
         let mut state = self.state();
         if now > state.now {
-            state.looks_at_once = 0;
+            state.polls_this_instant = 0;
         }
         (state.now, state.server_is_up, state.phase) = (now, server_is_up, phase);
     }
 
     pub(super) fn kill(&self) {
         let mut state = self.state();
-        state.is_dead = true;
+        state.is_killed = true;
         state.open = None;
         state.input.clear();
-        state.doings.clear();
+        state.effects.clear();
     }
 
-    pub(super) fn is_dead(&self) -> bool {
-        self.state().is_dead
+    pub(super) fn is_killed(&self) -> bool {
+        self.state().is_killed
     }
 
     pub(super) fn phase(&self) -> Phase {
@@ -148,8 +148,8 @@ impl Machine {
         }
     }
 
-    pub(super) fn next_doing(&self) -> Option<Doing> {
-        self.state().doings.pop_front()
+    pub(super) fn next_effect(&self) -> Option<Effect> {
+        self.state().effects.pop_front()
     }
 
     /// Whoever looks after the session, once the station has one.
@@ -162,33 +162,33 @@ impl Machine {
     }
 
     pub(super) fn report(&self, report: Report) {
-        self.does(Doing::Report(report));
+        self.push_effect(Effect::Report(report));
     }
 
-    fn does(&self, doing: Doing) {
+    fn push_effect(&self, effect: Effect) {
         let mut state = self.state();
-        if !state.is_dead {
-            state.doings.push_back(doing);
+        if !state.is_killed {
+            state.effects.push_back(effect);
         }
     }
 
     /// Lets virtual time pass; the process is frozen meanwhile.
     pub(super) fn pause(&self, pause: Pause) {
         let mut state = self.state();
-        if state.is_dead {
+        if state.is_killed {
             // Who is dead waits for nothing; but to whom it ran out, time must run on.
             let (Pause::Input(span) | Pause::Sleep(span)) = pause;
             state.now = state.now + span;
             return;
         }
         drop(state);
-        hand_back(pause);
+        yield_to_simulator(pause);
     }
 }
 
 /// Lets virtual time pass for a program that computes.
 pub(super) fn compute(span: Span) {
-    hand_back(Pause::Sleep(span));
+    yield_to_simulator(Pause::Sleep(span));
 }
 
 #[expect(
@@ -196,7 +196,7 @@ pub(super) fn compute(span: Span) {
     reason = "what the crate offers instead is lent to the body of the coroutine, and cannot be \
               had by who waits deep inside the library"
 )]
-fn hand_back(pause: Pause) {
+fn yield_to_simulator(pause: Pause) {
     generator::yield_with(pause);
 }
 
@@ -204,7 +204,7 @@ fn span(duration: Duration) -> Span {
     Span(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX))
 }
 
-impl Host for Machine {
+impl Platform for Machine {
     fn now(&self) -> Instant {
         let state = self.state();
         state.origin + Duration::from_nanos(state.now.0)
@@ -216,26 +216,26 @@ impl Host for Machine {
     ) -> Result<(Box<dyn Link>, ClusterId), ConnectError> {
         let mut state = self.state();
         let address = "127.0.0.1:1".parse().expect("an address");
-        if state.is_dead {
+        if state.is_killed {
             // An error that nobody tries to get over.
-            let why = Rejection::NotPlurix;
-            return Err(ConnectError::Rejected { address, why });
+            let reason = Rejection::NotPlurix;
+            return Err(ConnectError::Rejected { address, reason });
         }
         if !state.server_is_up {
             let source = io::ErrorKind::ConnectionRefused.into();
             return Err(ConnectError::Unreachable { address, source });
         }
         assert!(cluster.is_none_or(|cluster| cluster == state.cluster));
-        state.connections += 1;
-        let connection = state.connections;
+        state.connection_count += 1;
+        let connection = state.connection_count;
         state.open = Some(connection);
         state.input.clear();
-        state.doings.push_back(Doing::Connect(connection));
+        state.effects.push_back(Effect::Connect(connection));
         let cluster = state.cluster;
         drop(state);
         let machine = self.clone();
         Ok((
-            Box::new(Wire {
+            Box::new(SimulatedLink {
                 machine,
                 connection,
                 received: VecDeque::new(),
@@ -248,7 +248,7 @@ impl Host for Machine {
         self.pause(Pause::Sleep(span(duration)));
     }
 
-    fn look_after(&mut self, service: Service) -> io::Result<Option<JoinHandle<()>>> {
+    fn start_service(&mut self, service: Service) -> io::Result<Option<JoinHandle<()>>> {
         self.put_service(service);
         Ok(None)
     }
@@ -256,16 +256,16 @@ impl Host for Machine {
 
 /// One connection, as the process sees it.
 #[derive(Debug)]
-struct Wire {
+struct SimulatedLink {
     machine: Machine,
     connection: u64,
     received: VecDeque<Vec<u8>>,
 }
 
-impl Link for Wire {
+impl Link for SimulatedLink {
     fn queue(&mut self, message: &ToLeader) -> Result<(), NetError> {
-        let doing = Doing::Send(self.connection, message.clone());
-        self.machine.does(doing);
+        let effect = Effect::Send(self.connection, message.clone());
+        self.machine.push_effect(effect);
         Ok(())
     }
 
@@ -277,26 +277,26 @@ impl Link for Wire {
         false
     }
 
-    fn look(&mut self) -> Result<bool, NetError> {
+    fn poll_input(&mut self) -> Result<bool, NetError> {
         let mut state = self.machine.state();
-        state.looks_at_once += 1;
+        state.polls_this_instant += 1;
         assert!(
-            state.looks_at_once < LOOKS_AT_ONCE_MAX,
+            state.polls_this_instant < MAX_POLLS_PER_INSTANT,
             "the library looks at its connection again and again, and never waits"
         );
-        if state.connections != self.connection {
+        if state.connection_count != self.connection {
             return Err(NetError::Closed);
         }
         if state.input.is_empty() && state.open.is_none() {
             return Err(NetError::Closed);
         }
-        let news = !state.input.is_empty();
+        let has_input = !state.input.is_empty();
         self.received.append(&mut state.input);
-        Ok(news)
+        Ok(has_input)
     }
 
-    fn look_often(&mut self, _times: u32) -> bool {
-        self.look().unwrap_or(false)
+    fn spin_poll_input(&mut self, _times: u32) -> bool {
+        self.poll_input().unwrap_or(false)
     }
 
     fn next(&mut self) -> Result<Option<ToStation>, NetError> {
@@ -306,7 +306,7 @@ impl Link for Wire {
         Ok(Some(frame::decode(&bytes)?))
     }
 
-    fn notice_end(&mut self) -> Result<(), NetError> {
+    fn check_closed(&mut self) -> Result<(), NetError> {
         Ok(())
     }
 
@@ -320,23 +320,23 @@ impl Link for Wire {
         Ok(())
     }
 
-    fn receive_waiting(&mut self) -> Result<bool, NetError> {
+    fn receive_blocking(&mut self) -> Result<bool, NetError> {
         self.wait(SHORT_WAIT)?;
-        self.look()
+        self.poll_input()
     }
 
-    fn end_proves_death(&self) -> bool {
+    fn close_proves_failure(&self) -> bool {
         false
     }
 }
 
-impl Drop for Wire {
+impl Drop for SimulatedLink {
     fn drop(&mut self) {
         let mut state = self.machine.state();
         if state.open == Some(self.connection) {
             state.open = None;
         }
         drop(state);
-        self.machine.does(Doing::Close(self.connection));
+        self.machine.push_effect(Effect::Close(self.connection));
     }
 }

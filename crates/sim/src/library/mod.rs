@@ -10,32 +10,32 @@
 //! A program runs in no virtual time until it waits. It tells what it saw in [`report`]s, which are
 //! judged here, by the oracles that judge the scripts.
 
-mod activities;
+mod allocator;
 mod bank;
-mod churn;
 mod collections;
-mod fair;
+mod fairness;
 mod machine;
+mod mailbox;
 mod outbox;
 mod pipeline;
-mod post;
 mod program;
 mod report;
+mod tasks;
 
 use generator::{Generator, Gn};
-use plurix::host::{SERVICE_PERIOD, Service};
+use plurix::platform::{SERVICE_PERIOD, Service};
 use plurix_protocol::{ConnectionId, Span};
 use plurix_wire::message::ToLeader;
 use plurix_wire::{CommitId, Incarnation, PAGE_BYTES, PageNumber};
 
-use crate::network::{Parties, Side};
-use crate::oracle::session::Sight;
-use crate::oracle::{Attempt, Moment, Violation, demand, opacity};
-use crate::queue::Due;
+use crate::event_queue::Timer;
+use crate::network::{Endpoints, Side};
+use crate::oracle::session::SessionTracker;
+use crate::oracle::{Attempt, CommitPoint, Violation, demand, opacity};
 use crate::server::CLUSTER;
-use crate::trace::{self, Ending, Lane};
+use crate::trace::{self, AttemptResult, Lane};
 use crate::world::{Phase, World};
-use machine::{Doing, Machine, Pause};
+use machine::{Effect, Machine, Pause};
 pub(crate) use program::Kind;
 use report::{Report, range};
 
@@ -51,32 +51,35 @@ pub(crate) struct Library {
     /// Its open connection, by its own count and by the network's.
     connection: Option<(u64, ConnectionId)>,
     /// Whether it waits for input, too.
-    hears: bool,
+    wakes_on_input: bool,
     /// Names the wake-up that counts.
     token: u64,
     attempt: Attempt,
     /// What had been answered to anybody when the transaction asked for the newest snapshot first.
-    asked: Option<Moment>,
+    latest_requested_at: Option<CommitPoint>,
     /// The attempt has asked to commit.
-    has_asked: bool,
-    sight: Sight,
+    commit_requested: bool,
+    session_oracle: SessionTracker,
     /// It has seen all that it was to see at the end.
     pub(crate) is_done: bool,
 }
 
 impl Library {
     /// The commits of a life are lost, and its station may not have heard of that.
-    pub(crate) fn undone(&mut self, life: Incarnation) {
-        let is_its = self.attempt.id.is_some_and(|id| id.incarnation == life);
-        self.attempt.is_undone |= is_its;
+    pub(crate) fn on_commits_lost(&mut self, incarnation: Incarnation) {
+        let is_affected = self
+            .attempt
+            .id
+            .is_some_and(|id| id.incarnation == incarnation);
+        self.attempt.is_rolled_back |= is_affected;
     }
 
     /// A process that runs a program of this kind, not yet begun.
-    fn new(start: program::Start) -> Self {
+    fn new(start: program::ProgramConfig) -> Self {
         let machine = Machine::new(CLUSTER);
-        let host = machine.clone();
+        let platform = machine.clone();
         let coroutine = Gn::new_opt(STACK_WORDS, move || {
-            program::run(host, start);
+            program::run(platform, start);
             Pause::Sleep(Span(0))
         });
         Self {
@@ -84,12 +87,12 @@ impl Library {
             coroutine,
             service: None,
             connection: None,
-            hears: false,
+            wakes_on_input: false,
             token: 0,
             attempt: Attempt::default(),
-            asked: None,
-            has_asked: false,
-            sight: Sight::default(),
+            latest_requested_at: None,
+            commit_requested: false,
+            session_oracle: SessionTracker::default(),
             is_done: false,
         }
     }
@@ -100,11 +103,12 @@ impl Library {
     }
 
     /// The running attempt asked for the newest snapshot, which is `at`.
-    fn moved_to_latest(&mut self, at: Moment, id: CommitId) -> Result<(), Violation> {
+    fn moved_to_latest(&mut self, at: CommitPoint, id: CommitId) -> Result<(), Violation> {
         let is_same = at.number == self.attempt.at.number || self.attempt.reads.is_empty();
         demand!(is_same, "the snapshot moved to {at} beneath a read");
-        self.sight.began(Incarnation(0), at)?;
-        self.sight.strict(at, self.asked.unwrap_or(at))?;
+        self.session_oracle.on_begin(Incarnation(0), at)?;
+        self.session_oracle
+            .check_latest(at, self.latest_requested_at.unwrap_or(at))?;
         (self.attempt.at, self.attempt.id) = (at, Some(id));
         Ok(())
     }
@@ -124,36 +128,38 @@ impl World {
     /// Starts a process that runs the library.
     pub(crate) fn start_library(&mut self, index: usize, kind: Kind) -> Result<(), Violation> {
         let options = self.library_options(index);
-        let everybody = 0..self.members.len();
+        let participants = 0..self.members.len();
         let member = &mut self.members[index];
-        member.life += 1;
-        let start = program::Start {
+        member.process_id += 1;
+        let start = program::ProgramConfig {
             kind,
             index,
-            everybody: everybody.filter(|it| self.mask.has_station(*it)).collect(),
-            life: member.life,
+            participants: participants
+                .filter(|it| self.mask.has_station(*it))
+                .collect(),
+            incarnation: member.process_id,
             options,
             seed: member.random.below(u64::MAX),
             think_us: self.plan.workload.think_us.clone(),
-            pause_us: self.plan.workload.pause_us.clone(),
-            activity_ms_max: self.plan.activity_ms_max,
+            pause_us: self.plan.workload.backoff_us.clone(),
+            task_ms_max: self.plan.task_ms_max,
         };
         member.library = Some(Library::new(start));
-        let starts = trace::Kind::Started(Lane::Station(index));
-        self.tell(starts, format_args!(": {kind:?}"));
-        self.serve_later(index);
-        self.library_runs(index)
+        let starts = trace::EntryKind::Started(Lane::Station(index));
+        self.record(starts, format_args!(": {kind:?}"));
+        self.schedule_library_service(index);
+        self.resume_library(index)
     }
 
     fn library_options(&mut self, index: usize) -> plurix::Options {
-        let chance = &mut self.chance;
+        let chance = &mut self.rng;
         let mut options = plurix::Options::default();
-        options.station = self.members[index].number().map(|number| number.0);
+        options.station = self.members[index].station_id().map(|number| number.0);
         options.spin = std::time::Duration::ZERO;
         options.freshness = std::time::Duration::from_micros(chance.pick(&[0, 100, 20_000]));
-        options.patience = std::time::Duration::from_millis(chance.pick(&[500, 60_000]));
-        options.log_full_patience = std::time::Duration::from_millis(chance.pick(&[50, 30_000]));
-        options.fair_after = chance.pick(&[0, 1, 3, 8]);
+        options.connect_timeout = std::time::Duration::from_millis(chance.pick(&[500, 60_000]));
+        options.log_full_timeout = std::time::Duration::from_millis(chance.pick(&[50, 30_000]));
+        options.token_after_conflicts = chance.pick(&[0, 1, 3, 8]);
         options.read_ahead = self.plan.station.read_ahead;
         let pages = self.plan.station.cache_pages_max as u64;
         options.cache_bytes = pages.saturating_mul(PAGE_BYTES as u64);
@@ -168,16 +174,16 @@ impl World {
     }
 
     /// The process goes on until it waits again, and what it did meanwhile is carried out.
-    pub(crate) fn library_runs(&mut self, index: usize) -> Result<(), Violation> {
-        self.tell_library(index);
+    pub(crate) fn resume_library(&mut self, index: usize) -> Result<(), Violation> {
+        self.update_library_machine(index);
         let Some(library) = &mut self.members[index].library else {
             return Ok(());
         };
         let pause = library.resume();
         let ended = library.coroutine.is_done();
-        self.library_did(index)?;
+        self.apply_library_effects(index)?;
         demand!(!ended, "the program of station {index} has ended");
-        let (span, hears) = match pause {
+        let (span, wakes_on_input) = match pause {
             Some(Pause::Input(span)) => (span, true),
             Some(Pause::Sleep(span)) => (span, false),
             None => return Ok(()),
@@ -186,23 +192,23 @@ impl World {
         let Some(library) = &mut self.members[index].library else {
             return Ok(());
         };
-        library.hears = hears;
+        library.wakes_on_input = wakes_on_input;
         library.token += 1;
-        let wake = Due::Wake(library.token);
-        self.schedule_due(due, Lane::Station(index), wake);
+        let wake = Timer::Wake(library.token);
+        self.schedule_timer(due, Lane::Station(index), wake);
         Ok(())
     }
 
     /// The time that the process waited for has come.
     pub(crate) fn wake_library(&mut self, index: usize, token: u64) -> Result<(), Violation> {
         match &self.members[index].library {
-            Some(library) if library.token == token => self.library_runs(index),
+            Some(library) if library.token == token => self.resume_library(index),
             _ => Ok(()),
         }
     }
 
     /// A frame has arrived, or the end of the connection: whoever waits for that goes on.
-    pub(crate) fn library_hears(
+    pub(crate) fn on_library_input(
         &mut self,
         index: usize,
         connection: ConnectionId,
@@ -211,243 +217,259 @@ impl World {
         let Some(library) = &mut self.members[index].library else {
             return Ok(());
         };
-        let Some((own, _)) = library.connection.filter(|(_, its)| *its == connection) else {
+        let Some((local_id, _)) = library.connection.filter(|(_, id)| *id == connection) else {
             return Ok(());
         };
         match frame {
-            Some(frame) => library.machine.receive(own, frame),
+            Some(frame) => library.machine.receive(local_id, frame),
             None => {
-                library.machine.closed(own);
+                library.machine.closed(local_id);
                 library.connection = None;
             }
         }
-        if library.hears {
-            self.library_runs(index)?;
+        if library.wakes_on_input {
+            self.resume_library(index)?;
         }
         Ok(())
     }
 
     /// What the library's service thread does: looks after the session while the program computes.
-    pub(crate) fn attend_library(&mut self, index: usize) -> Result<(), Violation> {
-        self.tell_library(index);
+    pub(crate) fn poll_library_service(&mut self, index: usize) -> Result<(), Violation> {
+        self.update_library_machine(index);
         let Some(library) = &mut self.members[index].library else {
             return Ok(());
         };
         if let Some(service) = library.machine.take_service() {
             library.service = Some(service);
         }
-        if library.service.as_ref().is_some_and(|it| !it.attend()) {
+        if library.service.as_ref().is_some_and(|it| !it.poll()) {
             library.service = None;
         }
-        self.library_did(index)?;
-        self.serve_later(index);
+        self.apply_library_effects(index)?;
+        self.schedule_library_service(index);
         Ok(())
     }
 
-    fn serve_later(&mut self, index: usize) {
+    fn schedule_library_service(&mut self, index: usize) {
         let period = Span::from_millis(SERVICE_PERIOD.as_millis() as u64);
-        self.schedule_due(self.now + period, Lane::Station(index), Due::Service);
+        self.schedule_timer(self.now + period, Lane::Station(index), Timer::Service);
     }
 
-    fn tell_library(&mut self, index: usize) {
-        let is_walled = self.network.walled_until(self.now, index).is_some();
-        let is_up = self.server.process.is_some() && !is_walled;
+    fn update_library_machine(&mut self, index: usize) {
+        let is_isolated = self
+            .network
+            .leader_unreachable_until(self.now, index)
+            .is_some();
+        let is_up = self.server.process.is_some() && !is_isolated;
         if let Some(library) = &self.members[index].library {
-            library.machine.tell(self.now, is_up, self.phase);
+            library.machine.update(self.now, is_up, self.phase);
         }
     }
 
     /// Carries out what the process did.
-    fn library_did(&mut self, index: usize) -> Result<(), Violation> {
+    fn apply_library_effects(&mut self, index: usize) -> Result<(), Violation> {
         while let Some(library) = &mut self.members[index].library {
-            let Some(doing) = library.machine.next_doing() else {
+            let Some(effect) = library.machine.next_effect() else {
                 break;
             };
-            let its = |own: u64| {
+            let network_id = |local_id: u64| {
                 library
                     .connection
-                    .filter(|(open, _)| *open == own)
+                    .filter(|(open, _)| *open == local_id)
                     .map(|(_, connection)| connection)
             };
-            match doing {
-                Doing::Connect(own) => {
-                    let connection = self.network.connect(Parties::Session(index));
-                    library.connection = Some((own, connection));
-                    self.remark(Lane::Station(index), format_args!("connects"));
+            match effect {
+                Effect::Connect(local_id) => {
+                    let connection = self.network.connect(Endpoints::Session(index));
+                    library.connection = Some((local_id, connection));
+                    self.note_at(Lane::Station(index), format_args!("connects"));
                 }
-                Doing::Send(own, message) => {
-                    if let Some(connection) = its(own) {
-                        self.library_says(index, connection, &message)?;
+                Effect::Send(local_id, message) => {
+                    if let Some(connection) = network_id(local_id) {
+                        self.send_from_library(index, connection, &message)?;
                     }
                 }
-                Doing::Close(own) => {
-                    if let Some(connection) = its(own) {
+                Effect::Close(local_id) => {
+                    if let Some(connection) = network_id(local_id) {
                         library.connection = None;
-                        let lossy = self.members[index].chance.chance(50);
+                        let lossy = self.members[index].machine_rng.chance(50);
                         self.close(connection, Side::Client, lossy);
                     }
                 }
-                Doing::Report(report) => self.judge(index, report)?,
+                Effect::Report(report) => self.check_report(index, report)?,
             }
         }
         Ok(())
     }
 
-    fn library_says(
+    fn send_from_library(
         &mut self,
         index: usize,
         connection: ConnectionId,
-        message: &ToLeader,
+        request: &ToLeader,
     ) -> Result<(), Violation> {
-        if let Some((id, commit)) = message.commit() {
-            self.oracles.numbering.asked(id, &commit.writes)?;
+        if let Some((id, commit)) = request.commit() {
+            self.oracles
+                .numbering
+                .on_commit_requested(id, &commit.writes)?;
             if let Some(library) = &mut self.members[index].library {
-                library.has_asked |= library.attempt.id == Some(id);
+                library.commit_requested |= library.attempt.id == Some(id);
             }
         }
-        self.send(connection, Side::Server, message);
+        self.send(connection, Side::Server, request);
         Ok(())
     }
 
     /// A program begins an attempt at the snapshot `at`.
-    fn began(&mut self, index: usize, at: Moment, id: CommitId) -> Result<(), Violation> {
-        let answered_before = self.oracles.answered;
+    fn on_attempt_began(
+        &mut self,
+        index: usize,
+        at: CommitPoint,
+        id: CommitId,
+    ) -> Result<(), Violation> {
+        let answered_before = self.oracles.last_acknowledged;
         let Some(library) = &mut self.members[index].library else {
             return Ok(());
         };
-        library.sight.began(Incarnation(0), at)?;
+        library.session_oracle.on_begin(Incarnation(0), at)?;
         library.attempt = Attempt {
             at,
-            answered_before,
+            acknowledged_before: answered_before,
             id: Some(id),
-            is_undone: self.oracles.undone.contains(&id.incarnation),
+            is_rolled_back: self
+                .oracles
+                .rolled_back_incarnations
+                .contains(&id.incarnation),
             ..Attempt::default()
         };
-        library.has_asked = false;
-        self.tally.attempts += 1;
-        let begins = trace::Kind::Began {
+        library.commit_requested = false;
+        self.stats.attempts += 1;
+        let begins = trace::EntryKind::Began {
             station: index,
             generation: at.generation,
             snapshot: at.number,
         };
-        self.tell(begins, format_args!("a transaction"));
+        self.record(begins, format_args!("a transaction"));
         Ok(())
     }
 
     /// A transaction has come to its end; what it sees is then as of `at`.
-    fn done(&mut self, index: usize, at: Moment) -> Result<(), Violation> {
+    fn on_transaction_done(&mut self, index: usize, at: CommitPoint) -> Result<(), Violation> {
         let member = &mut self.members[index];
         let Some(library) = &mut member.library else {
             return Ok(());
         };
-        if library.has_asked {
+        if library.commit_requested {
             let attempt = std::mem::take(&mut library.attempt);
-            library.sight.committed(at);
-            self.oracles.committed_among_others(&attempt, at)?;
-            self.tally.answered += 1;
-            member.duties_done += u32::from(self.phase == Phase::Duties);
-            self.finished(index, Ending::Committed(at.number));
+            library.session_oracle.on_commit(at);
+            self.oracles.on_library_commit_acknowledged(&attempt, at)?;
+            self.stats.acknowledged += 1;
+            member.liveness_commits += u32::from(self.phase == Phase::Liveness);
+            self.trace_finished(index, AttemptResult::Committed(at.number));
             return Ok(());
         }
         let attempt = &library.attempt;
-        if let Some(id) = attempt.id.filter(|_| !attempt.is_undone) {
-            self.oracles.collections.seen(id, attempt.at);
+        if let Some(id) = attempt.id.filter(|_| !attempt.is_rolled_back) {
+            self.oracles.collections.on_read_only(id, attempt.at);
         }
-        self.tally.read_only += 1;
-        self.finished(index, Ending::ReadOnly);
+        self.stats.read_only += 1;
+        self.trace_finished(index, AttemptResult::ReadOnly);
         Ok(())
     }
 
     /// Judges what a program says that it saw.
-    fn judge(&mut self, index: usize, report: Report) -> Result<(), Violation> {
-        let answered_before = self.oracles.answered;
+    fn check_report(&mut self, index: usize, report: Report) -> Result<(), Violation> {
+        let answered_before = self.oracles.last_acknowledged;
         let Some(library) = &mut self.members[index].library else {
             return Ok(());
         };
-        if matches!(report, Report::Done(_) | Report::GivenUp | Report::Unknown) {
-            library.asked = None;
+        if matches!(report, Report::Done(_) | Report::Aborted | Report::Unknown) {
+            library.latest_requested_at = None;
         }
         match report {
             Report::Joined => {
-                library.asked = None;
-                library.sight = Sight::default();
-                self.remark(Lane::Station(index), format_args!("has joined"));
+                library.latest_requested_at = None;
+                library.session_oracle = SessionTracker::default();
+                self.note_at(Lane::Station(index), format_args!("has joined"));
             }
-            Report::Began(at, id) => self.began(index, at, id)?,
-            Report::AsksLatest => {
-                library.asked.get_or_insert(answered_before);
+            Report::Began(at, id) => self.on_attempt_began(index, at, id)?,
+            Report::LatestRequested => {
+                library.latest_requested_at.get_or_insert(answered_before);
             }
-            Report::HasLatest(at, id) => library.moved_to_latest(at, id)?,
+            Report::LatestObtained(at, id) => library.moved_to_latest(at, id)?,
             Report::Read(offset, bytes) => {
                 let range = range(offset, &bytes);
-                opacity::read(&self.oracles.model, &library.attempt, range.clone(), &bytes)?;
+                opacity::check_read(&self.oracles.model, &library.attempt, range.clone(), &bytes)?;
                 library.attempt.reads.push(range);
             }
             Report::Wrote(offset, bytes) => {
                 let range = range(offset, &bytes);
-                library.attempt.own.extend(range.zip(bytes));
+                library.attempt.writes.extend(range.zip(bytes));
             }
-            Report::Done(at) => self.done(index, at)?,
-            Report::GivenUp => {
-                self.tally.aborts += 1;
-                self.finished(index, Ending::Aborted);
+            Report::Done(at) => self.on_transaction_done(index, at)?,
+            Report::Aborted => {
+                self.stats.aborts += 1;
+                self.trace_finished(index, AttemptResult::Aborted);
             }
             Report::Unknown => {
-                self.tally.unknown += 1;
+                self.stats.unknown += 1;
                 let id = library.attempt.id;
                 let number = id.and_then(|id| self.oracles.model.number_of(id));
-                self.finished(index, Ending::Unknown(number));
+                self.trace_finished(index, AttemptResult::Unknown(number));
             }
-            Report::Heap(at, offset, bytes) => self.same_heap(index, at, offset, &bytes)?,
+            Report::Heap(at, offset, bytes) => self.check_heap_page(index, at, offset, &bytes)?,
             Report::Delivered(number, value) => {
-                self.oracles.outbox.delivered(number, value)?;
-                self.tally.delivered += 1;
-                self.remark(
+                self.oracles.outbox.on_delivery(number, value)?;
+                self.stats.delivered += 1;
+                self.note_at(
                     Lane::Station(index),
                     format_args!("delivers entry {number}: {value:#x}"),
                 );
             }
-            Report::Pushed(entries) => self.oracles.outbox.complete(&entries)?,
-            Report::Answered(answers) => {
+            Report::Pushed(entries) => self.oracles.outbox.check_complete(&entries)?,
+            Report::Results(answers) => {
                 if let Some(id) = library.attempt.id {
-                    self.oracles.collections.asked(id, answers);
+                    self.oracles.collections.on_attempt(id, answers);
                 }
             }
             Report::Replay => {
                 let operations = self.oracles.collections.replay(&self.oracles.model)?;
-                self.tally.operations = self.tally.operations.max(operations as u64);
+                self.stats.operations = self.stats.operations.max(operations as u64);
             }
-            Report::Inspected => library.is_done = true,
-            Report::Broken(violation) => return Err(violation),
-            Report::Note(what) => {
+            Report::FinalCheckDone => library.is_done = true,
+            Report::Violation(violation) => return Err(violation),
+            Report::Note(message) => {
                 // What a program says is all that tells of it.
-                self.trace.bytes(what.as_bytes());
-                self.remark(Lane::Station(index), format_args!("{what}"));
+                self.trace.hash_frame(message.as_bytes());
+                self.note_at(Lane::Station(index), format_args!("{message}"));
             }
         }
         Ok(())
     }
 
-    fn finished(&mut self, station: usize, ending: Ending) {
-        let kind = trace::Kind::Finished { station, ending };
-        self.tell(kind, format_args!(""));
+    fn trace_finished(&mut self, station: usize, ending: AttemptResult) {
+        let kind = trace::EntryKind::Finished {
+            station,
+            result: ending,
+        };
+        self.record(kind, format_args!(""));
     }
 
     /// What a station reads at the end is the heap of the log.
-    fn same_heap(
+    fn check_heap_page(
         &self,
         index: usize,
-        at: Moment,
+        at: CommitPoint,
         offset: u64,
         bytes: &[u8],
     ) -> Result<(), Violation> {
-        let page = PageNumber::of(offset);
+        let page = PageNumber::containing(offset);
         let expected = self.oracles.model.page(page, at);
         let start = (offset - page.offset()) as usize;
         if expected[start..start + bytes.len()] == *bytes {
             return Ok(());
         }
-        let what = format!("station {index} reads another page {page} at {at} than the log has");
-        Err(Violation::new("convergence", what))
+        let message = format!("station {index} reads another page {page} at {at} than the log has");
+        Err(Violation::new("convergence", message))
     }
 }

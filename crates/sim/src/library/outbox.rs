@@ -7,8 +7,8 @@ use std::io;
 use plurix::outbox::{Delivery, Entry};
 use plurix::{ErrorKind, Ptr, Result, Station};
 
-use super::program::{Draws, Program};
-use super::report::{Desk, Report};
+use super::program::{Program, ProgramRandom};
+use super::report::{Env, Report};
 
 const ORACLE: &str = "outbox";
 const NAME: &str = "receipts";
@@ -36,29 +36,29 @@ fn value(bytes: &[u8]) -> Option<u64> {
     (bytes == content(value, rest.len())).then_some(value)
 }
 
-fn push(station: &mut Station, desk: &Desk, random: &mut Draws) -> Result<()> {
-    let count = random.log_within(1..6);
+fn push(station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<()> {
+    let count = random.log_uniform(1..6);
     let entries: Vec<(u64, usize)> = (0..count)
         .map(|_| (random.unique(), random.below(BYTES_MAX) as usize))
         .collect();
-    let gives_up = random.chance(5);
+    let aborts = random.chance(5);
     let think = random.chance(20).then(|| random.think());
-    desk.transaction(station, |record| {
-        let ledger = record.root(LEDGER, &[0; ENTRIES_MAX])?;
+    env.transaction(station, |recorded| {
+        let ledger = recorded.root(LEDGER, &[0; ENTRIES_MAX])?;
         for &(value, length) in &entries {
-            let mut outbox = record.tx.outbox(NAME)?;
+            let mut outbox = recorded.tx.outbox(NAME)?;
             if outbox.pushed()? as usize == ENTRIES_MAX {
                 return Ok(());
             }
             let number = outbox.push(&content(value, length))?;
             let word = ledger.get(number as usize - 1).expect("there is room");
-            record.set(word, value)?;
+            recorded.set(word, value)?;
         }
         if let Some(span) = think {
-            desk.think(span);
+            env.think(span);
         }
-        if gives_up {
-            return Err(record.abort("the program has changed its mind"));
+        if aborts {
+            return Err(recorded.abort("the program has changed its mind"));
         }
         Ok(())
     })
@@ -66,46 +66,46 @@ fn push(station: &mut Station, desk: &Desk, random: &mut Draws) -> Result<()> {
 
 /// Delivers what is there; `fails` says before which of the entries the sink fails, and `thinks` how
 /// long it takes for one.
-fn deliver(station: &mut Station, desk: &Desk, random: &mut Draws) -> Result<Delivery> {
-    let mut left = if random.chance(10) {
+fn deliver(station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<Delivery> {
+    let mut until_failure = if random.chance(10) {
         random.below(4)
     } else {
         u64::MAX
     };
     station.deliver(NAME, |entry| {
-        if left == 0 {
+        if until_failure == 0 {
             return Err(io::Error::other("the sink is full"));
         }
-        left -= 1;
-        take(desk, entry);
+        until_failure -= 1;
+        report_delivery(env, entry);
         if random.chance(10) {
-            desk.think(random.think());
+            env.think(random.think());
         }
         Ok(())
     })
 }
 
-fn take(desk: &Desk, entry: &Entry) {
+fn report_delivery(env: &Env, entry: &Entry) {
     let number = entry.number;
     match value(&entry.content) {
-        Some(value) => desk.report(Report::Delivered(number, value)),
-        None => desk.broken(ORACLE, format!("entry {number} is {:x?}", entry.content)),
+        Some(value) => env.report(Report::Delivered(number, value)),
+        None => env.report_violation(ORACLE, format!("entry {number} is {:x?}", entry.content)),
     }
 }
 
 impl Program for Outbox {
-    fn turn(&mut self, station: &mut Station, desk: &Desk, random: &mut Draws) -> Result<()> {
+    fn step(&mut self, station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<()> {
         match random.below(10) {
-            0..=4 => push(station, desk, random),
+            0..=4 => push(station, env, random),
             5 => station.release_outbox(NAME),
-            _ => deliver(station, desk, random).map(drop),
+            _ => deliver(station, env, random).map(drop),
         }
     }
 
     /// Delivers until nothing is left, and lets whoever pushes later deliver that.
-    fn finish(&mut self, station: &mut Station, desk: &Desk) -> Result<()> {
+    fn finish(&mut self, station: &mut Station, env: &Env) -> Result<()> {
         let delivery = station.deliver(NAME, |entry| {
-            take(desk, entry);
+            report_delivery(env, entry);
             Ok(())
         });
         match delivery? {
@@ -115,21 +115,21 @@ impl Program for Outbox {
         }
     }
 
-    fn inspect(&mut self, station: &mut Station, desk: &Desk) -> Result<()> {
-        let (words, pushed, removed) = desk.transaction(station, |record| {
-            let ledger: Ptr<[u64]> = record.root(LEDGER, &[0; ENTRIES_MAX])?;
-            let words = record.slice(ledger)?;
-            let outbox = record.tx.outbox(NAME)?;
+    fn final_check(&mut self, station: &mut Station, env: &Env) -> Result<()> {
+        let (words, pushed, removed) = env.transaction(station, |recorded| {
+            let ledger: Ptr<[u64]> = recorded.root(LEDGER, &[0; ENTRIES_MAX])?;
+            let words = recorded.slice(ledger)?;
+            let outbox = recorded.tx.outbox(NAME)?;
             Ok((words, outbox.pushed()?, outbox.removed()?))
         })?;
         if removed != pushed {
-            desk.broken(
+            env.report_violation(
                 ORACLE,
                 format!("{removed} of {pushed} entries were removed"),
             );
         }
         let entries = words.into_iter().take(pushed as usize);
-        desk.report(Report::Pushed(entries.collect()));
+        env.report(Report::Pushed(entries.collect()));
         Ok(())
     }
 }

@@ -3,23 +3,23 @@
 
 use std::ops::{Deref, DerefMut, Range};
 
-use plurix::error::SessionRefusal;
+use plurix::error::SessionRejection;
 use plurix::{ErrorKind, Options, Ptr, Result, Station};
 use plurix_protocol::Span;
 use plurix_wire::PAGE_BYTES;
 
 use super::machine::Machine;
-use super::report::{Desk, Report};
-use super::{activities, bank, churn, collections, fair, outbox, pipeline, post};
-use crate::oracle::Moment;
-use crate::random::{Purpose, Random};
+use super::report::{Env, Report};
+use super::{allocator, bank, collections, fairness, mailbox, outbox, pipeline, tasks};
+use crate::oracle::CommitPoint;
+use crate::random::{Random, RandomStream};
 use crate::world::Phase;
 
 /// Where every station counts its duties.
-const DUTIES: &str = "duties";
+const FINAL_COMMITS: &str = "duties";
 /// What a turn takes at least, as it would in a real process: one that only reads takes no virtual
 /// time otherwise.
-const TURN: Span = Span::from_micros(50);
+const MIN_ITERATION_TIME: Span = Span::from_micros(50);
 /// How long a program without anything to do waits.
 const IDLE: Span = Span::from_millis(20);
 
@@ -29,17 +29,17 @@ pub(crate) enum Kind {
     /// Transfers between accounts, whose sum stays.
     Bank,
     /// Allocates, fills, checks and frees blocks.
-    Churn,
+    Allocator,
     /// Spawns activities that spawn activities.
-    Activities,
+    Tasks,
     /// Pushes entries into an outbox, and delivers them.
     Outbox,
     /// Waits for letters, and for everybody in the end.
-    Post,
+    Mailbox,
     /// Keeps many transactions in flight.
     Pipeline,
     /// A long transaction among short ones, which must get done.
-    Fair,
+    Fairness,
     /// Random operations on vectors, maps, queues and registers.
     Collections,
 }
@@ -47,34 +47,34 @@ pub(crate) enum Kind {
 impl Kind {
     pub(crate) const ALL: [Self; 8] = [
         Self::Bank,
-        Self::Churn,
-        Self::Activities,
+        Self::Allocator,
+        Self::Tasks,
         Self::Outbox,
-        Self::Post,
+        Self::Mailbox,
         Self::Pipeline,
-        Self::Fair,
+        Self::Fairness,
         Self::Collections,
     ];
 }
 
 /// How a program starts.
 #[derive(Debug)]
-pub(super) struct Start {
+pub(super) struct ProgramConfig {
     pub(super) kind: Kind,
     pub(super) index: usize,
     /// Which stations take part.
-    pub(super) everybody: Vec<usize>,
-    pub(super) life: u64,
+    pub(super) participants: Vec<usize>,
+    pub(super) incarnation: u64,
     pub(super) options: Options,
     pub(super) seed: u64,
     pub(super) think_us: Range<u64>,
     pub(super) pause_us: Range<u64>,
-    pub(super) activity_ms_max: u64,
+    pub(super) task_ms_max: u64,
 }
 
 /// What a program draws from and waits by.
 #[derive(Debug)]
-pub(super) struct Draws {
+pub(super) struct ProgramRandom {
     random: Random,
     think_us: Range<u64>,
     pause_us: Range<u64>,
@@ -82,7 +82,7 @@ pub(super) struct Draws {
     unique: u64,
 }
 
-impl Deref for Draws {
+impl Deref for ProgramRandom {
     type Target = Random;
 
     fn deref(&self) -> &Random {
@@ -90,19 +90,19 @@ impl Deref for Draws {
     }
 }
 
-impl DerefMut for Draws {
+impl DerefMut for ProgramRandom {
     fn deref_mut(&mut self) -> &mut Random {
         &mut self.random
     }
 }
 
-impl Draws {
-    fn new(start: &Start) -> Self {
+impl ProgramRandom {
+    fn new(config: &ProgramConfig) -> Self {
         Self {
-            random: Random::new(start.seed, Purpose::Program(start.index)),
-            think_us: start.think_us.clone(),
-            pause_us: start.pause_us.clone(),
-            unique: (start.index as u64 + 1) << 48 | start.life << 32,
+            random: Random::new(config.seed, RandomStream::Program(config.index)),
+            think_us: config.think_us.clone(),
+            pause_us: config.pause_us.clone(),
+            unique: (config.index as u64 + 1) << 48 | config.incarnation << 32,
         }
     }
 
@@ -112,7 +112,7 @@ impl Draws {
     }
 
     fn pause(&mut self) -> Span {
-        Span(self.random.micros(self.pause_us.clone()).0 + TURN.0)
+        Span(self.random.micros(self.pause_us.clone()).0 + MIN_ITERATION_TIME.0)
     }
 
     /// A value that nobody else writes.
@@ -128,82 +128,88 @@ pub(super) trait Program {
     fn open(&mut self, _: &mut Station) {}
 
     /// Does one thing.
-    fn turn(&mut self, station: &mut Station, desk: &Desk, random: &mut Draws) -> Result<()>;
+    fn step(&mut self, station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<()>;
 
     /// Brings what was begun to its end, after the faults.
-    fn finish(&mut self, _: &mut Station, _: &Desk) -> Result<()> {
+    fn finish(&mut self, _: &mut Station, _: &Env) -> Result<()> {
         Ok(())
     }
 
     /// Looks at the end whether all is as it must be.
-    fn inspect(&mut self, station: &mut Station, desk: &Desk) -> Result<()>;
+    fn final_check(&mut self, station: &mut Station, env: &Env) -> Result<()>;
 }
 
 /// Runs a program until its process is killed.
-pub(super) fn run(machine: Machine, start: Start) {
-    let mut random = Draws::new(&start);
-    let desk = Desk { machine };
-    let mut program: Box<dyn Program> = match start.kind {
+pub(super) fn run(machine: Machine, config: ProgramConfig) {
+    let mut random = ProgramRandom::new(&config);
+    let env = Env { machine };
+    let mut program: Box<dyn Program> = match config.kind {
         Kind::Bank => Box::new(bank::Bank),
-        Kind::Churn => Box::new(churn::Churn::new(start.index)),
-        Kind::Activities => Box::new(activities::Activities::new(&start)),
+        Kind::Allocator => Box::new(allocator::AllocatorChurn::new(config.index)),
+        Kind::Tasks => Box::new(tasks::Tasks::new(&config)),
         Kind::Outbox => Box::new(outbox::Outbox),
-        Kind::Fair => Box::new(fair::Fair::new(&start)),
-        Kind::Post => Box::new(post::Post::new(&start)),
-        Kind::Pipeline => Box::new(pipeline::Pipeline::new(&start)),
+        Kind::Fairness => Box::new(fairness::Fairness::new(&config)),
+        Kind::Mailbox => Box::new(mailbox::Mailbox::new(&config)),
+        Kind::Pipeline => Box::new(pipeline::Pipeline::new(&config)),
         Kind::Collections => Box::new(collections::Collections),
     };
-    let mut done = Done::default();
-    let mut options = start.options;
-    while !desk.machine.is_dead() {
-        let host = Box::new(desk.machine.clone());
-        match Station::join_on(host, options.clone()) {
+    let mut progress = Progress::default();
+    let mut options = config.options;
+    while !env.machine.is_killed() {
+        let platform = Box::new(env.machine.clone());
+        match Station::join_on(platform, options.clone()) {
             Ok(mut station) => {
-                desk.report(Report::Joined);
+                env.report(Report::Joined);
                 program.open(&mut station);
-                live(&mut station, &mut *program, &desk, &mut random, &mut done);
+                run_session(
+                    &mut station,
+                    &mut *program,
+                    &env,
+                    &mut random,
+                    &mut progress,
+                );
             }
             Err(error) => {
-                desk.report(Report::Note(format!("cannot join: {error}")));
-                if let ErrorKind::Refused(SessionRefusal::StationTaken(_)) = error.kind() {
+                env.report(Report::Note(format!("cannot join: {error}")));
+                if let ErrorKind::Refused(SessionRejection::StationTaken(_)) = error.kind() {
                     // A stranger was given the number while this station was away.
                     options.station = None;
                 }
             }
         }
-        desk.think(IDLE);
+        env.think(IDLE);
     }
 }
 
 /// How far the end has been seen to.
 #[derive(Debug, Default)]
-struct Done {
-    duties: u32,
-    inspected: bool,
+struct Progress {
+    final_commits: u32,
+    is_checked: bool,
 }
 
 /// Uses one handle as long as it goes.
-fn live(
+fn run_session(
     station: &mut Station,
     program: &mut dyn Program,
-    desk: &Desk,
-    random: &mut Draws,
-    done: &mut Done,
+    env: &Env,
+    random: &mut ProgramRandom,
+    progress: &mut Progress,
 ) {
-    while !desk.machine.is_dead() {
-        let result = match desk.phase() {
-            Phase::Chaos => program.turn(station, desk, random),
-            Phase::Duties if done.duties < crate::world::DUTIES => {
-                duty(station, program, desk, done)
+    while !env.machine.is_killed() {
+        let result = match env.phase() {
+            Phase::Chaos => program.step(station, env, random),
+            Phase::Liveness if progress.final_commits < crate::world::LIVENESS_COMMITS => {
+                final_commit(station, program, env, progress)
             }
-            Phase::Rest if !done.inspected => inspect(station, program, desk, done),
-            Phase::Duties | Phase::Rest => {
-                desk.think(IDLE);
+            Phase::Quiesce if !progress.is_checked => final_check(station, program, env, progress),
+            Phase::Liveness | Phase::Quiesce => {
+                env.think(IDLE);
                 Ok(())
             }
         };
         if let Err(error) = result {
-            desk.report(Report::Note(format!("{error}")));
+            env.report(Report::Note(format!("{error}")));
             match error.kind() {
                 // Others were in the way, or the program itself wanted it so.
                 ErrorKind::Aborted(_)
@@ -217,62 +223,67 @@ fn live(
                 ErrorKind::RolledBack { .. }
                 | ErrorKind::NotRun
                 | ErrorKind::Refused(_)
-                | ErrorKind::Gone { .. }
+                | ErrorKind::ServerUnreachable { .. }
                 | ErrorKind::Connect(_) => return,
-                _ if desk.machine.is_dead() => return,
-                other => desk.broken("library", format!("an honest program is told: {other}")),
+                _ if env.machine.is_killed() => return,
+                other => {
+                    env.report_violation("library", format!("an honest program is told: {other}"))
+                }
             }
         }
-        desk.think(random.pause());
+        env.think(random.pause());
     }
 }
 
 /// One commit that everybody must get done once the faults are over.
-fn duty(
+fn final_commit(
     station: &mut Station,
     program: &mut dyn Program,
-    desk: &Desk,
-    done: &mut Done,
+    env: &Env,
+    progress: &mut Progress,
 ) -> Result<()> {
-    if done.duties == 0 {
-        program.finish(station, desk)?;
+    if progress.final_commits == 0 {
+        program.finish(station, env)?;
     }
-    desk.transaction(station, |record| {
-        let counter = Ptr::at(record.root(DUTIES, &[0])?.offset());
-        let count = record.get(counter)?;
-        record.set(counter, count + 1)
+    env.transaction(station, |recorded| {
+        let counter = Ptr::at(recorded.root(FINAL_COMMITS, &[0])?.offset());
+        let count = recorded.get(counter)?;
+        recorded.set(counter, count + 1)
     })?;
-    done.duties += 1;
+    progress.final_commits += 1;
     Ok(())
 }
 
 /// Reads the whole heap as of now, and looks at what the program knows of it.
-fn inspect(
+fn final_check(
     station: &mut Station,
     program: &mut dyn Program,
-    desk: &Desk,
-    done: &mut Done,
+    env: &Env,
+    progress: &mut Progress,
 ) -> Result<()> {
     station.latest()?;
     let bytes = station.usage()?.heap_bytes;
     for page in 0..bytes / PAGE_BYTES as u64 {
         // Nothing begins at offset zero, so that no pointer to anything is null.
-        let start = (page * PAGE_BYTES as u64).max(1);
+        let config = (page * PAGE_BYTES as u64).max(1);
         let end = (page + 1) * PAGE_BYTES as u64;
         let (at, bytes) = station.transaction(|tx| {
-            let bytes = tx.get(Ptr::<[u8]>::slice_at(start, end - start))?;
-            Ok((Moment::new(tx.generation(), tx.snapshot()), bytes.to_vec()))
+            let bytes = tx.get(Ptr::<[u8]>::slice_at(config, end - config))?;
+            Ok((
+                CommitPoint::new(tx.generation(), tx.snapshot()),
+                bytes.to_vec(),
+            ))
         })?;
-        desk.report(Report::Heap(at, start, bytes));
+        env.report(Report::Heap(at, config, bytes));
     }
-    program.inspect(station, desk)?;
+    program.final_check(station, env)?;
     if let Err(error) = station.check_heap() {
         match error.kind() {
-            ErrorKind::Corrupt { .. } => desk.broken("allocator", error.to_string()),
+            ErrorKind::Corrupt { .. } => env.report_violation("allocator", error.to_string()),
             _ => return Err(error),
         }
     }
-    done.inspected = true;
-    desk.report(Report::Inspected);
+    progress.is_checked = true;
+    env.report(Report::FinalCheckDone);
     Ok(())
 }

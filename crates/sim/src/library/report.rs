@@ -10,8 +10,8 @@ use plurix_protocol::Span;
 use plurix_wire::CommitId;
 
 use super::machine::{Machine, Pause};
-use crate::oracle::collections::Answers;
-use crate::oracle::{Moment, Violation};
+use crate::oracle::collections::OpLog;
+use crate::oracle::{CommitPoint, Violation};
 use crate::world::Phase;
 
 /// One thing that a program tells.
@@ -20,52 +20,52 @@ pub(super) enum Report {
     /// The handle is a new one.
     Joined,
     /// An attempt began, that will commit under this id if it does.
-    Began(Moment, CommitId),
+    Began(CommitPoint, CommitId),
     /// It asks for the newest snapshot.
-    AsksLatest,
+    LatestRequested,
     /// It has that, which is here, and the id that it will commit under.
-    HasLatest(Moment, CommitId),
+    LatestObtained(CommitPoint, CommitId),
     /// It read these bytes of the heap.
     Read(u64, Vec<u8>),
     /// It wrote these bytes.
     Wrote(u64, Vec<u8>),
     /// The transaction is done; if it changed anything, it is the last commit, which is this.
-    Done(Moment),
+    Done(CommitPoint),
     /// It has not happened, and will not.
-    GivenUp,
+    Aborted,
     /// Nobody here can say whether it happened.
     Unknown,
     /// The heap as read from end to end at a commit, page by page.
-    Heap(Moment, u64, Vec<u8>),
+    Heap(CommitPoint, u64, Vec<u8>),
     /// An entry of the outbox, which stands for a value, has left the heap for the world.
     Delivered(u64, u64),
     /// The values of all entries that were pushed, in the end.
     Pushed(Vec<u64>),
     /// What the operations of this attempt returned, that is about to commit.
-    Answered(Answers),
+    Results(OpLog),
     /// What all have said that they did is now to be done again.
     Replay,
     /// The program has seen all that it was to see at the end.
-    Inspected,
+    FinalCheckDone,
     /// The program has found something that must not be.
-    Broken(Violation),
+    Violation(Violation),
     /// For whoever reads the trace.
     Note(String),
 }
 
 /// What a program has at hand beside its station: time, and somebody to report to.
 #[derive(Debug)]
-pub(super) struct Desk {
+pub(super) struct Env {
     pub(super) machine: Machine,
 }
 
 /// A transaction whose reads and writes of words are reported.
-pub(super) struct Recorded<'a, 's> {
+pub(super) struct RecordedTx<'a, 's> {
     pub(super) tx: &'a mut Transaction<'s>,
     machine: &'a Machine,
 }
 
-impl Desk {
+impl Env {
     pub(super) fn phase(&self) -> Phase {
         self.machine.phase()
     }
@@ -83,20 +83,20 @@ impl Desk {
     pub(super) fn transaction<R>(
         &self,
         station: &mut Station,
-        mut body: impl FnMut(&mut Recorded<'_, '_>) -> Result<R>,
+        mut body: impl FnMut(&mut RecordedTx<'_, '_>) -> Result<R>,
     ) -> Result<R> {
         let machine = &self.machine;
         let result = station.transaction(|tx| {
-            let at = Moment::new(tx.generation(), tx.snapshot());
+            let at = CommitPoint::new(tx.generation(), tx.snapshot());
             machine.report(Report::Began(at, tx.id()));
-            body(&mut Recorded { tx, machine })
+            body(&mut RecordedTx { tx, machine })
         });
         let end = match &result {
             Ok(_) => {
                 let number = station.statistics().last_commit;
-                Report::Done(Moment::new(station.generation(), number))
+                Report::Done(CommitPoint::new(station.generation(), number))
             }
-            Err(error) if is_before_commit(error.kind()) => Report::GivenUp,
+            Err(error) if is_definite_abort(error.kind()) => Report::Aborted,
             Err(_) => Report::Unknown,
         };
         machine.report(end);
@@ -104,13 +104,13 @@ impl Desk {
     }
 
     /// Something that must not be.
-    pub(super) fn broken(&self, oracle: &'static str, what: String) {
-        self.report(Report::Broken(Violation::new(oracle, what)));
+    pub(super) fn report_violation(&self, oracle: &'static str, message: String) {
+        self.report(Report::Violation(Violation::new(oracle, message)));
     }
 }
 
 /// Whether an error says for certain that nothing was committed.
-fn is_before_commit(kind: &ErrorKind) -> bool {
+fn is_definite_abort(kind: &ErrorKind) -> bool {
     matches!(
         kind,
         ErrorKind::Aborted(_)
@@ -125,13 +125,14 @@ fn is_before_commit(kind: &ErrorKind) -> bool {
     )
 }
 
-impl Recorded<'_, '_> {
+impl RecordedTx<'_, '_> {
     /// Moves to the newest snapshot.
     pub(super) fn latest(&mut self) -> Result<()> {
-        self.machine.report(Report::AsksLatest);
+        self.machine.report(Report::LatestRequested);
         self.tx.latest()?;
-        let at = Moment::new(self.tx.generation(), self.tx.snapshot());
-        self.machine.report(Report::HasLatest(at, self.tx.id()));
+        let at = CommitPoint::new(self.tx.generation(), self.tx.snapshot());
+        self.machine
+            .report(Report::LatestObtained(at, self.tx.id()));
         Ok(())
     }
 
@@ -175,8 +176,8 @@ impl Recorded<'_, '_> {
     }
 
     /// Gives the transaction up.
-    pub(super) fn abort(&self, why: &'static str) -> Error {
-        self.tx.abort(why)
+    pub(super) fn abort(&self, reason: &'static str) -> Error {
+        self.tx.abort(reason)
     }
 }
 

@@ -3,40 +3,40 @@
 use plurix_protocol::Span;
 
 use super::Fault;
-use crate::queue::Event;
+use crate::event_queue::Event;
 use crate::server;
 use crate::world::World;
 
 impl World {
-    pub(super) fn strike_disk(&mut self, fault: Fault) {
+    pub(super) fn inject_disk_fault(&mut self, fault: Fault) {
         match fault {
             Fault::DiskFull => self.fill_disk(),
             Fault::DiskFullAtStart => {
                 self.fill_disk();
-                self.end_leader(server::End::Kill);
+                self.end_leader(server::ExitCause::Kill);
             }
             Fault::SyncError => {
                 self.server.machine.fail_syncs(true);
                 self.disk_fails = true;
-                self.mend_disk_later();
+                self.schedule_disk_repair();
             }
             Fault::WriteError => {
                 self.server.machine.fail_writes(true);
                 self.disk_fails = true;
-                self.mend_disk_later();
+                self.schedule_disk_repair();
             }
             Fault::SlowSync => {
-                let silence = self.plan.leader.silence_max;
-                let mean = [Span::from_millis(5), Span::from_millis(50), silence];
-                let mean = self.chance.pick(&mean);
-                self.server.slow_sync = Some(self.chance.around(mean));
+                let timeout = self.plan.leader.failure_timeout;
+                let mean = [Span::from_millis(5), Span::from_millis(50), timeout];
+                let mean = self.rng.pick(&mean);
+                self.server.slow_sync = Some(self.rng.around(mean));
             }
             _ => {
-                self.server.decays = true;
-                match self.chance.below(4) {
+                self.server.pending_bit_rot = true;
+                match self.rng.below(4) {
                     0 => {}
-                    1 => self.end_leader(server::End::PowerCut),
-                    _ => self.end_leader(server::End::Kill),
+                    1 => self.end_leader(server::ExitCause::PowerCut),
+                    _ => self.end_leader(server::ExitCause::Kill),
                 }
             }
         }
@@ -45,20 +45,20 @@ impl World {
     /// Leaves room for less than a segment, or for one or two.
     fn fill_disk(&mut self) {
         let segment = self.plan.disk.segment_bytes;
-        let half_segments = self.chance.pick(&[0, 0, 1, 2, 5]);
+        let half_segments = self.rng.pick(&[0, 0, 1, 2, 5]);
         let free = segment / 2 * half_segments;
         self.server.machine.set_free_bytes(Some(free));
         // Long enough for the log to need the room.
-        let span = self.chance.around(Span::from_millis(400));
-        self.queue.push(self.now + span, Event::DiskFree);
+        let span = self.rng.around(Span::from_millis(400));
+        self.queue.push(self.now + span, Event::RepairDisk);
     }
 
-    fn mend_disk_later(&mut self) {
-        let span = self.chance.around(Span::from_millis(100));
-        self.queue.push(self.now + span, Event::DiskFree);
+    fn schedule_disk_repair(&mut self) {
+        let span = self.rng.around(Span::from_millis(100));
+        self.queue.push(self.now + span, Event::RepairDisk);
     }
 
-    pub(crate) fn mend_disk(&mut self) {
+    pub(crate) fn repair_disk(&mut self) {
         self.server.machine.set_free_bytes(None);
         self.server.machine.fail_syncs(false);
         self.server.machine.fail_writes(false);

@@ -8,15 +8,15 @@ mod silent;
 
 use plurix_protocol::Time;
 
-use crate::named::named;
+use crate::event_queue::Event;
+use crate::named_enum::named;
 use crate::oracle::Violation;
-use crate::queue::Event;
-use crate::random::{Purpose, Random};
+use crate::random::{Random, RandomStream};
 use crate::server;
-use crate::trace::{Kind, Lane};
+use crate::trace::{EntryKind, Lane};
 use crate::world::World;
-pub(crate) use network::Traps;
-pub(crate) use process::Pace;
+pub(crate) use network::ArmedFaults;
+pub(crate) use process::Slowdown;
 
 named! {
 /// A kind of fault, by the name under which the trace shows it.
@@ -29,17 +29,17 @@ pub(crate) enum Fault {
         /// Nothing arrives in one direction of a connection for a while.
         StallLink = "stall-link",
         /// Nothing passes between some stations and the leader in one direction for a while.
-        PartOneWay = "part-one-way",
+        PartitionLeaderOneWay = "part-one-way",
         /// Nothing passes between some stations and the leader for a while.
-        PartBothWays = "part-both-ways",
+        PartitionLeader = "part-both-ways",
         /// A connection accepts what is sent and never delivers it.
         BlackHole = "black-hole",
         /// A connection is cut when the answer to a commit is under way.
-        LoseAnswer = "lose-answer",
+        LoseReply = "lose-answer",
         /// A connection is cut when a request to commit is under way.
         LoseCommit = "lose-commit",
         /// The delays of all links vary widely for a while, so that they overtake each other.
-        Squall = "squall",
+        DelaySpike = "squall",
     }
     /// What breaks in stations, or at several machines.
     PROCESS {
@@ -76,9 +76,9 @@ pub(crate) enum Fault {
         StopLeader = "stop-leader",
         /// An operator ends the leader and takes the heap back to a checkpoint, be it one of what was
         /// abandoned before.
-        GoBack = "go-back",
+        RollBack = "go-back",
         /// Somebody who is no station says to the leader what no station would.
-        Stranger = "stranger",
+        RogueClient = "stranger",
     }
     /// What breaks on the leader's disk.
     DISK {
@@ -98,9 +98,9 @@ pub(crate) enum Fault {
     /// What breaks in teams alone.
     TEAM {
         /// A connection between stations of a team breaks. They live, and the team does not.
-        PartTeam = "part-team",
+        CutTeamLink = "part-team",
         /// The connection breaks on which a station of a team hands over its part of a line.
-        BreakLine = "break-line",
+        CutCheckpointLink = "break-line",
         /// A station gives up, and tells its team.
         GiveUp = "give-up",
         /// Somebody says to a station of his team what nobody may say.
@@ -133,54 +133,54 @@ pub(crate) enum Fault {
 
 impl Fault {
     /// Those that any stations may meet.
-    pub(crate) fn of_all() -> Vec<Self> {
+    pub(crate) fn cluster_faults() -> Vec<Self> {
         [Self::NETWORK, Self::PROCESS, Self::LEADER, Self::DISK].concat()
     }
 }
 
 impl World {
     /// Schedules the first fault of each kind.
-    pub(crate) fn unleash(&mut self) {
+    pub(crate) fn schedule_faults(&mut self) {
         for (fault, mean) in self.plan.faults.clone() {
-            let span = self.schedule.around(mean);
+            let span = self.fault_schedule_rng.around(mean);
             self.queue.push(self.now + span, Event::Fault(fault));
         }
     }
 
     /// A fault's time has come. When strokes come, and what each draws, does not depend on which
     /// of the others are masked out.
-    pub(crate) fn fault(&mut self, fault: Fault) -> Result<(), Violation> {
-        if !self.chaos {
+    pub(crate) fn on_fault_due(&mut self, fault: Fault) -> Result<(), Violation> {
+        if !self.faults_enabled {
             return Ok(());
         }
         let mean = self.plan.faults.iter().find(|(kind, _)| *kind == fault);
         if let Some(&(_, mean)) = mean {
-            let span = self.schedule.around(mean);
+            let span = self.fault_schedule_rng.around(mean);
             self.queue.push(self.now + span, Event::Fault(fault));
         }
-        let stroke = self.strokes;
-        self.strokes += 1;
-        if !self.mask.has_stroke(stroke) || self.is_team_away() {
+        let index = self.fault_count;
+        self.fault_count += 1;
+        if !self.mask.has_fault(index) || self.is_team_restarting() {
             return Ok(());
         }
-        self.tell(Kind::Fault { stroke }, format_args!("{}", fault.name()));
-        self.tally.faults += 1;
-        *self.tally.struck.entry(fault.name()).or_default() += 1;
-        let own = Random::new(self.seed, Purpose::Stroke(stroke));
-        let others = std::mem::replace(&mut self.chance, own);
-        let frozen = self.frozen();
-        let struck = self.strike(fault);
-        self.chance = others;
-        for ((lane, before), (_, until)) in frozen.into_iter().zip(self.frozen()) {
+        self.record(EntryKind::Fault { index }, format_args!("{}", fault.name()));
+        self.stats.faults += 1;
+        *self.stats.faults_by_kind.entry(fault.name()).or_default() += 1;
+        let fault_rng = Random::new(self.seed, RandomStream::Fault(index));
+        let shared_rng = std::mem::replace(&mut self.rng, fault_rng);
+        let frozen = self.freeze_deadlines();
+        let result = self.inject(fault);
+        self.rng = shared_rng;
+        for ((lane, before), (_, until)) in frozen.into_iter().zip(self.freeze_deadlines()) {
             if until > before {
-                self.tell(Kind::Frozen { lane, until }, format_args!(""));
+                self.record(EntryKind::Frozen { lane, until }, format_args!(""));
             }
         }
-        struck
+        result
     }
 
     /// Until when each process is frozen.
-    fn frozen(&self) -> Vec<(Lane, Time)> {
+    fn freeze_deadlines(&self) -> Vec<(Lane, Time)> {
         let members = self.members.iter().enumerate();
         members
             .map(|(index, member)| (Lane::Station(index), member.frozen_until))
@@ -188,12 +188,16 @@ impl World {
             .collect()
     }
 
-    fn strike(&mut self, fault: Fault) -> Result<(), Violation> {
+    fn inject(&mut self, fault: Fault) -> Result<(), Violation> {
         if Fault::SILENT.contains(&fault) {
             match self.inject_silent_fault(fault) {
                 Some(end) => self.team.liveness.failure(end),
                 None => {
-                    let end = self.frozen().into_iter().map(|(_, until)| until).max();
+                    let end = self
+                        .freeze_deadlines()
+                        .into_iter()
+                        .map(|(_, until)| until)
+                        .max();
                     self.team.liveness.delay(self.now, end.unwrap_or_default());
                 }
             }
@@ -201,53 +205,53 @@ impl World {
         }
         self.team.liveness.failure(self.now);
         match fault {
-            Fault::KillLeader => self.end_leader(server::End::Kill),
+            Fault::KillLeader => self.end_leader(server::ExitCause::Kill),
             Fault::KillLeaderWriting => {
-                let steps = self.chance.log_within(1..256);
-                self.server.die_after(steps);
+                let steps = self.rng.log_uniform(1..256);
+                self.server.kill_after(steps);
             }
             Fault::PowerCut => {
-                self.end_leader(server::End::PowerCut);
+                self.end_leader(server::ExitCause::PowerCut);
                 // What its stations have seen of the heap may be gone.
                 if !self.has_silent_faults() {
                     self.end_team();
                 }
             }
-            Fault::FreezeLeader => self.server.frozen_until = self.now + self.stop_span(),
-            Fault::SlowLeader => self.server.pace = self.slow_pace(500),
+            Fault::FreezeLeader => self.server.frozen_until = self.now + self.freeze_duration(),
+            Fault::SlowLeader => self.server.slowdown = self.random_slowdown(500),
             Fault::StopLeader => return self.stop_leader(),
-            Fault::GoBack => return self.go_back(),
-            Fault::Stranger => return self.stranger_comes(),
-            _ if Fault::NETWORK.contains(&fault) => self.strike_network(fault),
-            _ if Fault::PROCESS.contains(&fault) => self.strike_process(fault),
-            _ if Fault::TEAM.contains(&fault) => return self.strike_team(fault),
-            _ => self.strike_disk(fault),
+            Fault::RollBack => return self.request_rollback(),
+            Fault::RogueClient => return self.connect_rogue_client(),
+            _ if Fault::NETWORK.contains(&fault) => self.inject_network_fault(fault),
+            _ if Fault::PROCESS.contains(&fault) => self.inject_process_fault(fault),
+            _ if Fault::TEAM.contains(&fault) => return self.inject_team_fault(fault),
+            _ => self.inject_disk_fault(fault),
         }
         Ok(())
     }
 
     /// Ends all faults: whatever is down comes back, whatever is slow is quick again.
     pub(crate) fn heal(&mut self) {
-        self.chaos = false;
-        self.begin_duties();
-        self.tell(Kind::Healed, format_args!(""));
-        for connection in self.network.calm() {
-            self.cut(connection);
+        self.faults_enabled = false;
+        self.begin_liveness_phase();
+        self.record(EntryKind::Healed, format_args!(""));
+        for connection in self.network.heal() {
+            self.break_connection(connection);
         }
-        self.traps = Traps::default();
-        self.mend_disk();
-        self.server.live_on();
+        self.armed_faults = ArmedFaults::default();
+        self.repair_disk();
+        self.server.cancel_kill();
         self.restore_file();
         self.server.slow_sync = None;
-        self.server.decays = false;
-        self.server.goes_back = None;
+        self.server.pending_bit_rot = false;
+        self.server.pending_rollback = None;
         self.server.frozen_until = Time(0);
-        self.server.pace = Pace::default();
+        self.server.slowdown = Slowdown::default();
         for member in &mut self.members {
             member.frozen_until = Time(0);
-            member.pace = Pace::default();
+            member.slowdown = Slowdown::default();
         }
-        self.steady_clocks();
+        self.restore_clock_rates();
         (0..self.members.len()).for_each(|member| self.wake_workers(member));
     }
 }

@@ -1,18 +1,18 @@
 //! What breaks between stations and the leader: single connections, sets of them, and replies.
 
 use plurix_protocol::{ConnectionId, Span};
-use plurix_wire::message::{Item, Request, ToLeader, ToStation};
+use plurix_wire::message::{Request, StreamItem, ToLeader, ToStation};
 
 use super::Fault;
+use crate::event_queue::Event;
 use crate::network::Side;
-use crate::queue::Event;
 use crate::world::World;
 
 /// Connections that will be cut at the worst moment.
 #[derive(Debug, Default)]
-pub(crate) struct Traps {
+pub(crate) struct ArmedFaults {
     /// So many batches with an answer are lost together with their connection.
-    answers: u32,
+    replies: u32,
     /// So many commit requests are.
     commits: u32,
     /// So many sessions end in a crash while they are opened or resumed.
@@ -20,38 +20,38 @@ pub(crate) struct Traps {
 }
 
 impl World {
-    pub(super) fn strike_network(&mut self, fault: Fault) {
+    pub(super) fn inject_network_fault(&mut self, fault: Fault) {
         match fault {
             Fault::StallLink => self.stall_link(),
-            Fault::PartOneWay => {
-                let side = self.chance.pick(&[Side::Server, Side::Client]);
-                self.part(&[side]);
+            Fault::PartitionLeaderOneWay => {
+                let side = self.rng.pick(&[Side::Server, Side::Client]);
+                self.partition_from_leader(&[side]);
             }
-            Fault::PartBothWays => self.part(&[Side::Server, Side::Client]),
+            Fault::PartitionLeader => self.partition_from_leader(&[Side::Server, Side::Client]),
             Fault::BlackHole => self.black_hole(),
-            Fault::LoseAnswer => self.traps.answers = self.chance.within(1..5) as u32,
-            Fault::LoseCommit => self.traps.commits = self.chance.within(1..5) as u32,
-            Fault::Squall => {
-                let span = self.chance.around(Span::from_millis(50));
-                self.network.squall(self.now + span);
+            Fault::LoseReply => self.armed_faults.replies = self.rng.within(1..5) as u32,
+            Fault::LoseCommit => self.armed_faults.commits = self.rng.within(1..5) as u32,
+            Fault::DelaySpike => {
+                let span = self.rng.around(Span::from_millis(50));
+                self.network.delay_spike(self.now + span);
             }
             _ => self.cut_link(),
         }
     }
 
-    fn any_link(&mut self) -> Option<ConnectionId> {
-        let open = self.network.open(Side::Client);
-        (!open.is_empty()).then(|| self.chance.pick(&open))
+    fn random_link(&mut self) -> Option<ConnectionId> {
+        let open = self.network.open_connections(Side::Client);
+        (!open.is_empty()).then(|| self.rng.pick(&open))
     }
 
     fn cut_link(&mut self) {
-        if let Some(connection) = self.any_link() {
-            self.cut(connection);
+        if let Some(connection) = self.random_link() {
+            self.break_connection(connection);
         }
     }
 
     /// A connection breaks with all that is under way; each end learns it in its own time.
-    pub(crate) fn cut(&mut self, connection: ConnectionId) {
+    pub(crate) fn break_connection(&mut self, connection: ConnectionId) {
         if let Some([leader, station]) = self.network.cut(self.now, connection) {
             self.queue
                 .push(leader, Event::Closed(connection, Side::Server));
@@ -61,41 +61,41 @@ impl World {
     }
 
     fn stall_link(&mut self) {
-        if let Some(connection) = self.any_link() {
-            let side = self.chance.pick(&[Side::Server, Side::Client]);
-            let until = self.now + self.chance.around(self.plan.leader.silence_max);
+        if let Some(connection) = self.random_link() {
+            let side = self.rng.pick(&[Side::Server, Side::Client]);
+            let until = self.now + self.rng.around(self.plan.leader.failure_timeout);
             self.network.stall(connection, side, until);
         }
     }
 
     /// Some stations and the leader do not hear each other for a while, which may be longer than
     /// either of them bears.
-    fn part(&mut self, sides: &[Side]) {
-        let percent = self.chance.pick(&[20, 50, 100]);
-        let members = self.some_members(percent);
-        let silence = self.plan.leader.silence_max;
+    fn partition_from_leader(&mut self, sides: &[Side]) {
+        let percent = self.rng.pick(&[20, 50, 100]);
+        let members = self.random_members(percent);
+        let timeout = self.plan.leader.failure_timeout;
         let mean = self
-            .chance
-            .pick(&[Span(silence.0 / 4), silence, Span(silence.0 * 2)]);
-        let until = self.now + self.chance.around(mean);
+            .rng
+            .pick(&[Span(timeout.0 / 4), timeout, Span(timeout.0 * 2)]);
+        let until = self.now + self.rng.around(mean);
         self.note(format_args!("{members:?} parted, {sides:?} hears nothing"));
-        self.network.part(self.now, members, sides, until);
+        self.network.partition(self.now, members, sides, until);
         self.team.liveness.failure(until);
     }
 
     /// At least one station, and each other one with this chance.
-    pub(super) fn some_members(&mut self, percent: u64) -> Vec<usize> {
+    pub(super) fn random_members(&mut self, percent: u64) -> Vec<usize> {
         let count = self.members.len();
-        let first = self.chance.below(count as u64) as usize;
-        let chosen = (0..count).filter(|index| *index == first || self.chance.chance(percent));
+        let first = self.rng.below(count as u64) as usize;
+        let chosen = (0..count).filter(|index| *index == first || self.rng.chance(percent));
         chosen.collect()
     }
 
     fn black_hole(&mut self) {
-        if let Some(connection) = self.any_link() {
+        if let Some(connection) = self.random_link() {
             for side in [Side::Server, Side::Client] {
-                if self.chance.chance(70) {
-                    self.network.swallow(connection, side);
+                if self.rng.chance(70) {
+                    self.network.black_hole(connection, side);
                 }
             }
         }
@@ -103,29 +103,42 @@ impl World {
 
     /// Whether the connection is cut instead of carrying the answer to a commit, so that the
     /// station must ask again by its id.
-    pub(crate) fn loses_answer(&mut self, connection: ConnectionId, message: &ToStation) -> bool {
+    pub(crate) fn drop_commit_reply(
+        &mut self,
+        connection: ConnectionId,
+        message: &ToStation,
+    ) -> bool {
         let ToStation::Batch(batch) = message else {
             return false;
         };
-        let is_answer = |item: &Item| matches!(item, Item::Committed { .. } | Item::Refused { .. });
-        if self.traps.answers == 0 || !batch.items.iter().any(is_answer) {
+        let is_reply = |item: &StreamItem| {
+            matches!(
+                item,
+                StreamItem::Committed { .. } | StreamItem::Rejected { .. }
+            )
+        };
+        if self.armed_faults.replies == 0 || !batch.items.iter().any(is_reply) {
             return false;
         }
-        self.traps.answers -= 1;
+        self.armed_faults.replies -= 1;
         self.note(format_args!("the answer on {connection:?} is lost"));
-        self.cut(connection);
+        self.break_connection(connection);
         true
     }
 
     /// Whether the connection is cut instead of carrying a request to commit.
-    pub(crate) fn loses_commit(&mut self, connection: ConnectionId, message: &ToLeader) -> bool {
+    pub(crate) fn drop_commit_request(
+        &mut self,
+        connection: ConnectionId,
+        message: &ToLeader,
+    ) -> bool {
         let is_commit = matches!(message, ToLeader::Request(_, Request::Commit(_)));
-        if self.traps.commits == 0 || !is_commit {
+        if self.armed_faults.commits == 0 || !is_commit {
             return false;
         }
-        self.traps.commits -= 1;
+        self.armed_faults.commits -= 1;
         self.note(format_args!("the commit on {connection:?} is lost"));
-        self.cut(connection);
+        self.break_connection(connection);
         true
     }
 }

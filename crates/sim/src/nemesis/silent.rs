@@ -3,42 +3,42 @@
 use plurix_protocol::{Span, Time};
 
 use super::Fault;
+use crate::event_queue::Event;
 use crate::network::Side;
-use crate::queue::Event;
-use crate::server::End;
+use crate::server::ExitCause;
 use crate::world::World;
 
 impl World {
     /// Injects one of [`Fault::SILENT`]. Returns when the fault ends, or `None` if the fault must
     /// not trigger recovery at all.
     pub(super) fn inject_silent_fault(&mut self, fault: Fault) -> Option<Time> {
-        let timeout = self.plan.leader.silence_max;
+        let timeout = self.plan.leader.failure_timeout;
         let count = self.members.len() as u64;
-        let host = self.chance.below(count) as usize;
-        let other = (host + 1 + self.chance.below(count.max(2) - 1) as usize) % count as usize;
-        let mean = Span(timeout.0 / 2 * self.chance.pick(&[1, 2, 8]));
-        let until = self.now + self.chance.around(mean);
+        let host = self.rng.below(count) as usize;
+        let other = (host + 1 + self.rng.below(count.max(2) - 1) as usize) % count as usize;
+        let mean = Span(timeout.0 / 2 * self.rng.pick(&[1, 2, 8]));
+        let until = self.now + self.rng.around(mean);
         match fault {
             Fault::CrashHost => self.crash_host(host),
             Fault::CrashLeaderHost => {
-                for connection in self.network.open(Side::Server) {
-                    self.network.swallow(connection, Side::Client);
+                for connection in self.network.open_connections(Side::Server) {
+                    self.network.black_hole(connection, Side::Client);
                 }
-                let end = self.chance.pick(&[End::Kill, End::PowerCut]);
+                let end = self.rng.pick(&[ExitCause::Kill, ExitCause::PowerCut]);
                 self.end_leader(end);
             }
             Fault::HalfOpen => {
                 let connections = self.network.connections_of(host);
                 if !connections.is_empty() {
-                    let connection = self.chance.pick(&connections);
+                    let connection = self.rng.pick(&connections);
                     let both = [Side::Server, Side::Client];
-                    for side in self.chance.pick(&[&both[..1], &both[1..], &both]) {
-                        self.network.swallow(connection, *side);
+                    for side in self.rng.pick(&[&both[..1], &both[1..], &both]) {
+                        self.network.black_hole(connection, *side);
                     }
                 }
             }
             Fault::PauseBriefly => {
-                let until = self.now + self.chance.around(Span(timeout.0 / 8));
+                let until = self.now + self.rng.around(Span(timeout.0 / 8));
                 let was_paused = self.members[host].frozen_until > self.now;
                 self.pause(host, until);
                 return was_paused.then_some(until);
@@ -56,7 +56,7 @@ impl World {
             }
             Fault::IsolateHost => {
                 let both = [Side::Server, Side::Client];
-                self.network.part(self.now, vec![host], &both, until);
+                self.network.partition(self.now, vec![host], &both, until);
                 for other in 0..self.members.len() {
                     self.network.block([host, other], until);
                     self.network.block([other, host], until);
@@ -68,7 +68,7 @@ impl World {
             _ => {
                 self.team.note_partition();
                 // A permanent partition ends when one of the two stations moves to another host.
-                let is_permanent = self.chance.chance(50);
+                let is_permanent = self.rng.chance(50);
                 let end = if is_permanent { Time(u64::MAX) } else { until };
                 self.network.block([host, other], end);
                 if fault == Fault::PartitionPeers {
@@ -89,8 +89,8 @@ impl World {
     /// In half of the cases, a spare host takes over once the cluster has removed the station, and
     /// the old host returns at `until` as a zombie.
     fn may_replace(&mut self, host: usize, until: Time) {
-        let removed = self.now + Span(self.plan.leader.silence_max.0 / 2 * 3);
-        if self.chance.chance(50) && removed < until {
+        let removed = self.now + Span(self.plan.leader.failure_timeout.0 / 2 * 3);
+        if self.rng.chance(50) && removed < until {
             self.queue.push(removed, Event::Replace(host, until));
         }
     }

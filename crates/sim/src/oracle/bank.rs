@@ -5,12 +5,12 @@
 //! finds reads that mix two snapshots and updates that are lost, without knowing the order of
 //! commits.
 
-use super::{Moment, Violation, demand};
+use super::{CommitPoint, Violation, demand};
 
 const ORACLE: &str = "bank";
 
 /// Judges the sum over all accounts that one transaction at `at` has read.
-pub(crate) fn balanced(total: i64, accounts: u64, at: Moment) -> Result<(), Violation> {
+pub(crate) fn check_total(total: i64, accounts: u64, at: CommitPoint) -> Result<(), Violation> {
     demand!(
         total == 0,
         "{accounts} accounts sum up to {total} in a transaction at {at}"

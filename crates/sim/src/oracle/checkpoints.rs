@@ -5,35 +5,35 @@
 
 use std::sync::Arc;
 
-use plurix_store::{Base, CheckpointError, StoredPages};
-use plurix_wire::record::Stamp;
+use plurix_store::{CheckpointError, RecoveryBase, StoredPages};
+use plurix_wire::wal_record::Stamp;
 use plurix_wire::{PAGE_BYTES, PageNumber};
 
-use super::{Model, Moment, Violation, demand};
+use super::{CommitPoint, Model, Violation, demand};
 
 const ORACLE: &str = "checkpoints";
 
 /// Judges what a page server starts from: nothing may be passed over unless bits have flipped.
-pub(crate) fn whole(base: &Base, has_decayed: bool) -> Result<(), Violation> {
-    if let Some(passed) = base.passed_over.first() {
+pub(crate) fn check_none_skipped(base: &RecoveryBase, has_bit_rot: bool) -> Result<(), Violation> {
+    if let Some(skipped) = base.skipped.first() {
         demand!(
-            has_decayed,
+            has_bit_rot,
             "{:?} is passed over: {}",
-            passed.checkpoint,
-            passed.why
+            skipped.checkpoint,
+            skipped.reason
         );
     }
     Ok(())
 }
 
 /// Judges the pages of a checkpoint against the log.
-pub(crate) fn restored(
+pub(crate) fn check_contents(
     model: &Model,
-    cut: Stamp,
+    position: Stamp,
     pages: u64,
     stored: &StoredPages,
 ) -> Result<(), Violation> {
-    let at = Moment::new(cut.generation, cut.number);
+    let at = CommitPoint::new(position.generation, position.number);
     for page in (0..pages as u32).map(PageNumber) {
         let expected = model.page(page, at);
         let found = match stored.read(page) {
@@ -52,7 +52,7 @@ pub(crate) fn restored(
 }
 
 /// Judges why no checkpoint was taken, on a disk that `may_fail` or not.
-pub(crate) fn failed(error: &CheckpointError, may_fail: bool) -> Result<(), Violation> {
+pub(crate) fn check_failure(error: &CheckpointError, may_fail: bool) -> Result<(), Violation> {
     let is_full = matches!(error, CheckpointError::NoSpace { .. });
     demand!(
         is_full || may_fail,

@@ -17,24 +17,24 @@ const ORACLE: &str = "convergence";
 type Heap<'a> = &'a dyn Fn(PageNumber) -> Option<Arc<PageBytes>>;
 
 /// Judges the leader's heap against the log.
-pub(crate) fn leader(
+pub(crate) fn check_leader(
     model: &Model,
     leader: &Leader,
     heap: Heap<'_>,
     pages: u64,
 ) -> Result<(), Violation> {
     demand!(
-        leader.number() == model.newest().number
+        leader.last_commit() == model.newest().number
             && leader.generation() == model.newest().generation,
         "the leader is at {}{}, the log at {}",
         leader.generation(),
-        leader.number(),
+        leader.last_commit(),
         model.newest()
     );
-    let kept = leader.kept_pages().next();
+    let owned = leader.owned_pages().next();
     demand!(
-        kept.is_none(),
-        "{kept:?} is still with a station, long after the last checkpoint was due"
+        owned.is_none(),
+        "{owned:?} is still with a station, long after the last checkpoint was due"
     );
     for page in (0..pages as u32).map(PageNumber) {
         let expected = model.page(page, model.newest());
@@ -48,7 +48,7 @@ pub(crate) fn leader(
 }
 
 /// Judges one station, whose last transaction began at `snapshot`, against the leader.
-pub(crate) fn station(
+pub(crate) fn check_station(
     leader: &Leader,
     heap: Heap<'_>,
     memory: &HeapMemory,
@@ -56,9 +56,9 @@ pub(crate) fn station(
     snapshot: CommitNumber,
 ) -> Result<(), Violation> {
     demand!(
-        snapshot == leader.number(),
+        snapshot == leader.last_commit(),
         "a station is at {snapshot} long after the leader's last commit {}",
-        leader.number()
+        leader.last_commit()
     );
     demand!(
         memory.present_count() == held,
@@ -77,7 +77,7 @@ pub(crate) fn station(
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{at, commit, model, objects, write};
+    use super::super::testing::{assert_violation, at, commit, model, write};
     use super::*;
     use plurix_protocol::leader::Settings;
     use plurix_wire::Durability;
@@ -85,7 +85,7 @@ mod tests {
     const PAGES: u64 = 2;
 
     /// A leader whose log holds these commits.
-    fn leader_of(writes: &[(u64, u8)]) -> Leader {
+    fn leader_with(writes: &[(u64, u8)]) -> Leader {
         let settings = Settings::new(PAGES * PAGE_BYTES as u64, Durability::Memory);
         let mut leader = Leader::new(settings);
         for (&(offset, value), number) in writes.iter().zip(1..) {
@@ -105,20 +105,20 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_differs_from_its_log_is_noticed() {
-        let right = leader_of(&[(0, 1), (0, 2)]);
-        let judge = |log| leader(&model(log), &right, &|page| right.page(page), PAGES);
-        assert_eq!(judge(&[(0, 1), (0, 2)]), Ok(()));
-        objects(judge(&[(0, 1)]), "the leader is at");
-        objects(judge(&[(0, 1), (4096, 2)]), "differs from the log's");
+    fn detects_leader_diverging_from_log() {
+        let right = leader_with(&[(0, 1), (0, 2)]);
+        let check = |log| check_leader(&model(log), &right, &|page| right.page(page), PAGES);
+        assert_eq!(check(&[(0, 1), (0, 2)]), Ok(()));
+        assert_violation(check(&[(0, 1)]), "the leader is at");
+        assert_violation(check(&[(0, 1), (4096, 2)]), "differs from the log's");
     }
 
     #[test]
-    fn a_station_that_differs_from_the_leader_is_noticed() {
-        let leader = leader_of(&[(0, 1), (0, 2)]);
-        let judge = |value, held, number| {
+    fn detects_station_diverging_from_leader() {
+        let leader = leader_with(&[(0, 1), (0, 2)]);
+        let check = |value, held, number| {
             let memory = memory(value);
-            station(
+            check_station(
                 &leader,
                 &|page| leader.page(page),
                 &memory,
@@ -126,9 +126,9 @@ mod tests {
                 CommitNumber(number),
             )
         };
-        assert_eq!(judge(2, 1, 2), Ok(()));
-        objects(judge(1, 1, 2), "differs from the leader's");
-        objects(judge(2, 1, 1), "long after");
-        objects(judge(2, 2, 2), "holds 2");
+        assert_eq!(check(2, 1, 2), Ok(()));
+        assert_violation(check(1, 1, 2), "differs from the leader's");
+        assert_violation(check(2, 1, 1), "long after");
+        assert_violation(check(2, 2, 2), "holds 2");
     }
 }

@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 
 use plurix_wire::policy;
-use plurix_wire::record::{Body, Record};
+use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{CheckpointId, CommitNumber, Generation};
 
 use super::{Model, Violation, demand};
@@ -23,9 +23,9 @@ const ORACLE: &str = "durability";
 
 /// How the last leadership ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Loss {
+pub(crate) enum Termination {
     /// In order: everything is on disk.
-    None,
+    Graceful,
     /// Nothing may be missing but a record that was being written.
     Killed { writing: bool },
     /// What was not synced may be missing.
@@ -39,20 +39,20 @@ pub(crate) struct Durability {
     /// What the leader appended, as far as no failure took it back.
     appended: Vec<Record>,
     /// The same, of what was abandoned when the heap went back to a checkpoint.
-    abandoned: Vec<Vec<Record>>,
+    abandoned_timelines: Vec<Vec<Record>>,
     /// How much had been appended when each checkpoint began, and to which line: one of those that
     /// are abandoned, or the one that comes after them.
-    cuts: BTreeMap<CheckpointId, (usize, usize)>,
+    checkpoint_positions: BTreeMap<CheckpointId, (usize, usize)>,
 }
 
 impl Durability {
     /// The log said that it is on disk through this commit.
-    pub(crate) fn synced(&mut self, through: CommitNumber) {
+    pub(crate) fn on_sync(&mut self, through: CommitNumber) {
         self.synced = self.synced.max(through);
     }
 
     /// A station is told that no loss of power takes back anything through `number`.
-    pub(crate) fn told_durable(&self, number: CommitNumber) -> Result<(), Violation> {
+    pub(crate) fn check_reported_durable(&self, number: CommitNumber) -> Result<(), Violation> {
         demand!(
             number <= self.synced,
             "{number} was told to be durable while the disk held {}",
@@ -62,42 +62,50 @@ impl Durability {
     }
 
     /// The leader appends a record.
-    pub(crate) fn appended(&mut self, record: &Record) {
-        if is_of_leader(record) {
+    pub(crate) fn on_append(&mut self, record: &Record) {
+        if is_leader_record(record) {
             self.appended.push(record.clone());
         }
     }
 
     /// A checkpoint begins.
-    pub(crate) fn cut(&mut self, id: CheckpointId) {
-        let line = self.abandoned.len();
-        self.cuts.insert(id, (line, self.appended.len()));
+    pub(crate) fn on_checkpoint_begin(&mut self, id: CheckpointId) {
+        let timeline = self.abandoned_timelines.len();
+        self.checkpoint_positions
+            .insert(id, (timeline, self.appended.len()));
     }
 
     /// The records that a checkpoint covers.
-    pub(crate) fn before(&self, id: CheckpointId) -> Vec<Record> {
-        let (line, end) = self.cuts.get(&id).copied().unwrap_or_default();
-        let records = self.abandoned.get(line).unwrap_or(&self.appended);
+    pub(crate) fn records_in_checkpoint(&self, id: CheckpointId) -> Vec<Record> {
+        let (timeline, end) = self
+            .checkpoint_positions
+            .get(&id)
+            .copied()
+            .unwrap_or_default();
+        let records = self
+            .abandoned_timelines
+            .get(timeline)
+            .unwrap_or(&self.appended);
         records[..end.min(records.len())].to_vec()
     }
 
     /// Checkpoint `later` covers what `earlier` does.
-    pub(crate) fn repeats(&mut self, earlier: CheckpointId, later: CheckpointId) {
-        if let Some(cut) = self.cuts.get(&earlier) {
-            self.cuts.insert(later, *cut);
+    pub(crate) fn on_checkpoint_restored(&mut self, earlier: CheckpointId, later: CheckpointId) {
+        if let Some(position) = self.checkpoint_positions.get(&earlier) {
+            self.checkpoint_positions.insert(later, *position);
         }
     }
 
     /// The heap went back to what checkpoint `id` covers, through commit `cut`.
-    pub(crate) fn went_back(&mut self, id: CheckpointId, cut: CommitNumber) {
-        let records = self.before(id);
+    pub(crate) fn on_rollback(&mut self, id: CheckpointId, position: CommitNumber) {
+        let records = self.records_in_checkpoint(id);
         let abandoned = std::mem::replace(&mut self.appended, records);
-        self.abandoned.push(abandoned);
-        self.synced = cut;
+        self.abandoned_timelines.push(abandoned);
+        self.synced = position;
     }
 
     /// Something that tells of commits up to `through` leaves the leader.
-    pub(crate) fn revealed(
+    pub(crate) fn check_visible(
         &self,
         model: &Model,
         mode: policy::Durability,
@@ -115,42 +123,51 @@ impl Durability {
     }
 
     /// A new process has read the log.
-    pub(crate) fn recovered(
+    pub(crate) fn check_recovery(
         &mut self,
         model: &Model,
         mode: policy::Durability,
-        loss: Loss,
+        termination: Termination,
         records: &[Record],
         generation: Option<Generation>,
     ) -> Result<CommitNumber, Violation> {
         let newest = model.newest();
         let number = records.last().map_or(CommitNumber(0), |r| r.stamp.number);
-        let least = match loss {
-            Loss::None | Loss::Killed { writing: false } => newest.number,
-            Loss::Killed { writing: true } => CommitNumber(newest.number.0.saturating_sub(1)),
-            Loss::PowerCut => self.synced,
+        let min_required = match termination {
+            Termination::Graceful | Termination::Killed { writing: false } => newest.number,
+            Termination::Killed { writing: true } => {
+                CommitNumber(newest.number.0.saturating_sub(1))
+            }
+            Termination::PowerCut => self.synced,
         };
         demand!(
-            (least..=newest.number).contains(&number),
-            "the log ends at {number} after {loss:?}; it must hold {least}, and was written up to {newest}"
+            (min_required..=newest.number).contains(&number),
+            "the log ends at {number} after {termination:?}; it must hold {min_required}, and was written up to {newest}"
         );
         // The mark of an orderly end, found behind everything else, says that nothing is missing.
-        let complete =
-            number == newest.number && records.last().is_some_and(|r| r.body == Body::Clean);
-        let due = loss == Loss::PowerCut && mode == policy::Durability::Memory && !complete;
+        let complete = number == newest.number
+            && records
+                .last()
+                .is_some_and(|r| r.body == Body::CleanShutdown);
+        let needs_new_generation =
+            termination == Termination::PowerCut && mode == policy::Durability::Memory && !complete;
         demand!(
-            generation.is_some() || !due,
-            "no new generation after {loss:?} in memory mode"
+            generation.is_some() || !needs_new_generation,
+            "no new generation after {termination:?} in memory mode"
         );
         self.synced = self.synced.min(number);
-        self.same_records(loss, records)?;
+        self.check_records(termination, records)?;
         Ok(number)
     }
 
     /// The log holds what was appended, record for record; only its end may be missing.
-    fn same_records(&mut self, loss: Loss, records: &[Record]) -> Result<(), Violation> {
+    fn check_records(
+        &mut self,
+        termination: Termination,
+        records: &[Record],
+    ) -> Result<(), Violation> {
         let mut found = 0;
-        for record in records.iter().filter(|record| is_of_leader(record)) {
+        for record in records.iter().filter(|record| is_leader_record(record)) {
             let appended = self.appended.get(found);
             demand!(
                 appended == Some(record),
@@ -158,14 +175,14 @@ impl Durability {
             );
             found += 1;
         }
-        let least = match loss {
-            Loss::None | Loss::Killed { writing: false } => self.appended.len(),
-            Loss::Killed { writing: true } => self.appended.len().saturating_sub(1),
-            Loss::PowerCut => 0,
+        let min_required = match termination {
+            Termination::Graceful | Termination::Killed { writing: false } => self.appended.len(),
+            Termination::Killed { writing: true } => self.appended.len().saturating_sub(1),
+            Termination::PowerCut => 0,
         };
         demand!(
-            found >= least,
-            "the log has {found} records after {loss:?}, and {} were appended",
+            found >= min_required,
+            "the log has {found} records after {termination:?}, and {} were appended",
             self.appended.len()
         );
         self.appended.truncate(found);
@@ -174,13 +191,16 @@ impl Durability {
 }
 
 /// Whether the leader appends such records; the others are marks of the store's own.
-fn is_of_leader(record: &Record) -> bool {
-    !matches!(record.body, Body::Term | Body::Generation | Body::Clean)
+fn is_leader_record(record: &Record) -> bool {
+    !matches!(
+        record.body,
+        Body::Term | Body::Generation | Body::CleanShutdown
+    )
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{at, commit, model, objects, record, write};
+    use super::super::testing::{assert_violation, at, commit, model, record, write};
     use super::*;
     use plurix_wire::Incarnation;
     use plurix_wire::policy::Durability::{Durable, Memory};
@@ -193,94 +213,107 @@ mod tests {
 
     fn recovered(
         mode: policy::Durability,
-        loss: Loss,
+        termination: Termination,
         records: &[Record],
         generation: Option<u32>,
     ) -> Result<CommitNumber, Violation> {
         let mut durability = Durability::default();
-        durability.synced(CommitNumber(2));
-        log(3).iter().for_each(|record| durability.appended(record));
+        durability.on_sync(CommitNumber(2));
+        log(3)
+            .iter()
+            .for_each(|record| durability.on_append(record));
         let model = model(&[(0, 1), (0, 2), (0, 3)]);
-        durability.recovered(&model, mode, loss, records, generation.map(Generation))
+        durability.check_recovery(
+            &model,
+            mode,
+            termination,
+            records,
+            generation.map(Generation),
+        )
     }
 
     #[test]
-    fn what_is_shown_before_it_is_logged_is_noticed() {
+    fn detects_commit_visible_before_it_is_logged() {
         let mut durability = Durability::default();
-        durability.synced(CommitNumber(2));
+        durability.on_sync(CommitNumber(2));
         let model = model(&[(0, 1), (0, 2), (0, 3)]);
-        let reveal = |mode, number| durability.revealed(&model, mode, CommitNumber(number));
+        let reveal = |mode, number| durability.check_visible(&model, mode, CommitNumber(number));
         assert_eq!(reveal(Memory, 3), Ok(()));
-        objects(reveal(Memory, 4), "was revealed");
+        assert_violation(reveal(Memory, 4), "was revealed");
         assert_eq!(reveal(Durable, 2), Ok(()));
-        objects(reveal(Durable, 3), "was revealed");
+        assert_violation(reveal(Durable, 3), "was revealed");
     }
 
     #[test]
-    fn what_is_told_to_be_durable_before_it_is_on_disk_is_noticed() {
+    fn detects_commit_reported_durable_before_sync() {
         let mut durability = Durability::default();
-        durability.synced(CommitNumber(2));
+        durability.on_sync(CommitNumber(2));
         // A sync that began earlier takes nothing back.
-        durability.synced(CommitNumber(1));
-        assert_eq!(durability.told_durable(CommitNumber(2)), Ok(()));
-        objects(durability.told_durable(CommitNumber(3)), "to be durable");
+        durability.on_sync(CommitNumber(1));
+        assert_eq!(durability.check_reported_durable(CommitNumber(2)), Ok(()));
+        assert_violation(
+            durability.check_reported_durable(CommitNumber(3)),
+            "to be durable",
+        );
     }
 
     #[test]
-    fn a_commit_that_is_missing_after_a_kill_is_noticed() {
-        let killed = |writing, last| recovered(Memory, Loss::Killed { writing }, &log(last), None);
+    fn detects_commit_missing_after_kill() {
+        let killed =
+            |writing, last| recovered(Memory, Termination::Killed { writing }, &log(last), None);
         assert_eq!(killed(false, 3), Ok(CommitNumber(3)));
-        objects(killed(false, 2), "it must hold");
+        assert_violation(killed(false, 2), "it must hold");
         assert_eq!(killed(true, 2), Ok(CommitNumber(2)));
-        objects(killed(true, 1), "it must hold");
-        objects(killed(false, 4), "it must hold");
+        assert_violation(killed(true, 1), "it must hold");
+        assert_violation(killed(false, 4), "it must hold");
     }
 
     #[test]
-    fn a_synced_commit_that_is_missing_after_a_power_cut_is_noticed() {
-        let cut = |last| recovered(Durable, Loss::PowerCut, &log(last), None);
-        assert_eq!(cut(2), Ok(CommitNumber(2)));
-        objects(cut(1), "it must hold");
+    fn detects_synced_commit_missing_after_power_failure() {
+        let power_cut = |last| recovered(Durable, Termination::PowerCut, &log(last), None);
+        assert_eq!(power_cut(2), Ok(CommitNumber(2)));
+        assert_violation(power_cut(1), "it must hold");
     }
 
     #[test]
-    fn a_loss_that_no_new_generation_tells_of_is_noticed() {
-        let cut =
-            |records: &[Record], generation| recovered(Memory, Loss::PowerCut, records, generation);
-        assert_eq!(cut(&log(2), Some(1)), Ok(CommitNumber(2)));
-        objects(cut(&log(2), None), "no new generation");
+    fn detects_data_loss_without_new_generation() {
+        let power_cut = |records: &[Record], generation| {
+            recovered(Memory, Termination::PowerCut, records, generation)
+        };
+        assert_eq!(power_cut(&log(2), Some(1)), Ok(CommitNumber(2)));
+        assert_violation(power_cut(&log(2), None), "no new generation");
         // The mark of an orderly end says that nothing is missing.
         let mut complete = log(3);
-        complete.push(record(at(0, 3), Body::Clean));
-        assert_eq!(cut(&complete, None), Ok(CommitNumber(3)));
+        complete.push(record(at(0, 3), Body::CleanShutdown));
+        assert_eq!(power_cut(&complete, None), Ok(CommitNumber(3)));
     }
 
     #[test]
-    fn a_log_with_other_commits_than_were_appended_is_noticed() {
+    fn detects_altered_commit_record() {
         let mut other = log(3);
         other[1] = commit(at(0, 2), 2, write(0, 9));
-        let verdict = recovered(Memory, Loss::None, &other, None);
-        objects(verdict, "was appended");
+        let verdict = recovered(Memory, Termination::Graceful, &other, None);
+        assert_violation(verdict, "was appended");
     }
 
     #[test]
-    fn a_member_that_is_missing_or_another_is_noticed() {
+    fn detects_missing_or_altered_membership_record() {
         let left = |name| record(at(0, 0), Body::Left(Incarnation(name)));
-        let recovered = |loss, records: &[Record]| {
+        let recovered = |termination, records: &[Record]| {
             let mut durability = Durability::default();
             [left(1), left(2)]
                 .iter()
-                .for_each(|record| durability.appended(record));
-            durability.recovered(&model(&[]), Memory, loss, records, None)
+                .for_each(|record| durability.on_append(record));
+            durability.check_recovery(&model(&[]), Memory, termination, records, None)
         };
-        let (killed, cut) = (
-            Loss::Killed { writing: false },
-            Loss::Killed { writing: true },
+        let (killed, killed_writing) = (
+            Termination::Killed { writing: false },
+            Termination::Killed { writing: true },
         );
         assert!(recovered(killed, &[left(1), left(2)]).is_ok());
-        objects(recovered(killed, &[left(1)]), "were appended");
-        assert!(recovered(cut, &[left(1)]).is_ok());
-        objects(recovered(cut, &[left(2)]), "was appended");
-        objects(recovered(cut, &[]), "were appended");
+        assert_violation(recovered(killed, &[left(1)]), "were appended");
+        assert!(recovered(killed_writing, &[left(1)]).is_ok());
+        assert_violation(recovered(killed_writing, &[left(2)]), "was appended");
+        assert_violation(recovered(killed_writing, &[]), "were appended");
     }
 }

@@ -10,11 +10,11 @@
 //! functions that know it:
 //!
 //! ```
-//! use plurix_sim::oracle::{self, Attempt, Moment, opacity, serializability};
+//! use plurix_sim::oracle::{self, Attempt, CommitPoint, opacity, serializability};
 //! use plurix_wire::record::{Body, Record, Stamp};
 //! use plurix_wire::{CommitId, CommitNumber, PageNumber, WriteSet};
 //!
-//! let writes = WriteSet::of(PageNumber(0), 8, &[7; 8]);
+//! let writes = WriteSet::single(PageNumber(0), 8, &[7; 8]);
 //! let (id, number) = (CommitId::default(), CommitNumber(1));
 //! let record = Record {
 //!     stamp: Stamp { number, ..Stamp::default() },
@@ -24,42 +24,42 @@
 //!
 //! // A program read 0..8 at the beginning, wrote 8..16, and was told that this is commit 1.
 //! let mut attempt = Attempt { id: Some(id), ..Attempt::default() };
-//! opacity::read(&model, &attempt, 0..8, &[0; 8])?;
+//! opacity::check_read(&model, &attempt, 0..8, &[0; 8])?;
 //! attempt.reads.push(0..8);
 //! attempt.own.extend((8..16).map(|offset| (offset, 7)));
-//! serializability::committed(&model, &attempt, Moment { number, ..Moment::default() })?;
+//! serializability::check_commit(&model, &attempt, CommitPoint { number, ..CommitPoint::default() })?;
 //! # Ok::<(), oracle::Violation>(())
 //! ```
 
 pub(crate) mod bank;
+pub(crate) mod bit_rot;
 pub mod blackbox;
-pub(crate) mod bounds;
 pub(crate) mod checkpoints;
 pub(crate) mod collections;
 pub(crate) mod convergence;
-pub(crate) mod decay;
 pub(crate) mod durability;
+pub(crate) mod memory_bounds;
 mod model;
 pub mod numbering;
 pub mod opacity;
 pub(crate) mod outbox;
 pub(crate) mod progress;
 pub(crate) mod replica;
+pub(crate) mod rogue_clients;
 pub mod serializability;
 pub mod session;
-pub(crate) mod strangers;
 #[cfg(test)]
 mod testing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
-use plurix_wire::record::Record;
+use plurix_wire::wal_record::Record;
 use plurix_wire::{CheckpointId, CommitId, CommitNumber, Durability, Generation, Incarnation};
 
-use durability::Loss;
+use durability::Termination;
 
-pub use model::{Model, Moment, Truth};
+pub use model::{CommitPoint, LoggedCommit, Model};
 
 /// A property that did not hold.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -94,24 +94,24 @@ pub(crate) use demand;
 #[derive(Debug, Clone, Default)]
 pub struct Attempt {
     /// The snapshot that it began at.
-    pub at: Moment,
+    pub at: CommitPoint,
     /// The newest commit answered to anybody before it began.
-    pub answered_before: Moment,
+    pub acknowledged_before: CommitPoint,
     /// The bytes it read from the heap, as half-open ranges of offsets.
     pub reads: Vec<std::ops::Range<u64>>,
     /// The bytes it wrote, by offset.
-    pub own: BTreeMap<u64, u8>,
+    pub writes: BTreeMap<u64, u8>,
     /// The id it asked to commit under, once it did.
     pub id: Option<CommitId>,
     /// Its station lives on from commits that were undone, and will hear of it: what it sees counts for nothing.
-    pub is_undone: bool,
+    pub is_rolled_back: bool,
 }
 
 /// The heap as the records of a whole log tell it, from the first record to the last.
 pub fn from_log<'a>(records: impl IntoIterator<Item = &'a Record>) -> Result<Model, Violation> {
     let mut model = Model::default();
     for record in records {
-        numbering::in_order(&model, record)?;
+        numbering::check_order(&model, record)?;
         model.replay(record);
     }
     Ok(model)
@@ -126,91 +126,103 @@ pub(crate) struct Oracles {
     pub(crate) outbox: outbox::Outbox,
     pub(crate) collections: collections::Collections,
     /// The newest commit answered to anybody.
-    pub(crate) answered: Moment,
+    pub(crate) last_acknowledged: CommitPoint,
     /// Lives whose last commits are as if they had never been.
-    pub(crate) undone: BTreeSet<Incarnation>,
+    pub(crate) rolled_back_incarnations: BTreeSet<Incarnation>,
     /// What is found by way of the log counts for nothing, so that one sees what the black-box check
     /// finds alone.
-    pub(crate) deaf: bool,
+    pub(crate) black_box_only: bool,
 }
 
 impl Oracles {
     /// The leader appends a record.
-    pub(crate) fn appended(&mut self, record: &Record) -> Result<(), Violation> {
-        let record = &self.numbering.with_bytes(record);
-        self.numbering.appended(&self.model, record)?;
-        self.durability.appended(record);
+    pub(crate) fn on_append(&mut self, record: &Record) -> Result<(), Violation> {
+        let record = &self.numbering.with_write_set(record);
+        self.numbering.on_append(&self.model, record)?;
+        self.durability.on_append(record);
         self.model.replay(record);
         Ok(())
     }
 
     /// A new process has read the log, which holds `records`; it will begin `generation`, if any.
-    pub(crate) fn recovered(
+    pub(crate) fn on_recovery(
         &mut self,
         mode: Durability,
-        loss: Loss,
+        loss: Termination,
         records: &[Record],
         generation: Option<Generation>,
     ) -> Result<(), Violation> {
-        let number = self
-            .durability
-            .recovered(&self.model, mode, loss, records, generation)?;
-        self.numbering.replayed(records);
+        let number =
+            self.durability
+                .check_recovery(&self.model, mode, loss, records, generation)?;
+        self.numbering.on_replay(records);
         // The generation counts from here, even if the process dies before it has logged it.
         match generation.filter(|generation| *generation > self.model.newest().generation) {
             Some(generation) => self.model.begin_generation(generation, number),
-            None => self.model.forget_after(number),
+            None => self.model.truncate_after(number),
         }
         Ok(())
     }
 
-    /// A person took the heap back to what checkpoint `id` covers, cut at `cut`; it goes on in
+    /// A person took the heap back to what checkpoint `id` covers, cut at `position`; it goes on in
     /// `generation`.
-    pub(crate) fn went_back(&mut self, id: CheckpointId, cut: Moment, generation: Generation) {
-        self.durability.went_back(id, cut.number);
-        self.model.go_back(generation, cut);
+    pub(crate) fn on_rollback(
+        &mut self,
+        id: CheckpointId,
+        position: CommitPoint,
+        generation: Generation,
+    ) {
+        self.durability.on_rollback(id, position.number);
+        self.model.roll_back(generation, position);
     }
 
     /// The commits of a life from `first` on are lost with it, as if they had never been.
-    pub(crate) fn undone(&mut self, life: Incarnation, first: CommitNumber) {
-        self.model.undo(life, first);
-        self.collections.undone(life, first);
-        self.undone.insert(life);
+    pub(crate) fn on_commits_lost(&mut self, incarnation: Incarnation, first: CommitNumber) {
+        self.model.undo(incarnation, first);
+        self.collections.on_commits_lost(incarnation, first);
+        self.rolled_back_incarnations.insert(incarnation);
     }
 
     /// A program's commit was answered.
-    pub(crate) fn committed(&mut self, attempt: &Attempt, at: Moment) -> Result<(), Violation> {
-        if attempt.is_undone {
+    pub(crate) fn on_commit_acknowledged(
+        &mut self,
+        attempt: &Attempt,
+        at: CommitPoint,
+    ) -> Result<(), Violation> {
+        if attempt.is_rolled_back {
             return Ok(());
         }
-        self.heed(serializability::committed(&self.model, attempt, at))?;
-        self.answered = self.answered.max(at);
+        self.unless_black_box_only(serializability::check_commit(&self.model, attempt, at))?;
+        self.last_acknowledged = self.last_acknowledged.max(at);
         Ok(())
     }
 
     /// A program's commit was answered; beside what the program wrote, it changed what the library
     /// keeps in the heap for itself.
-    pub(crate) fn committed_among_others(
+    pub(crate) fn on_library_commit_acknowledged(
         &mut self,
         attempt: &Attempt,
-        at: Moment,
+        at: CommitPoint,
     ) -> Result<(), Violation> {
-        if attempt.is_undone {
+        if attempt.is_rolled_back {
             return Ok(());
         }
-        serializability::in_order(&self.model, attempt, at)?;
-        self.answered = self.answered.max(at);
+        serializability::check_serial_position(&self.model, attempt, at)?;
+        self.last_acknowledged = self.last_acknowledged.max(at);
         Ok(())
     }
 
     /// A program's commit was refused.
-    pub(crate) fn refused(&mut self, attempt: &Attempt) -> Result<(), Violation> {
-        let verdict = self.numbering.refused(&self.model, attempt);
-        self.heed(verdict)
+    pub(crate) fn on_commit_rejected(&mut self, attempt: &Attempt) -> Result<(), Violation> {
+        let verdict = self.numbering.on_commit_rejected(&self.model, attempt);
+        self.unless_black_box_only(verdict)
     }
 
     /// What counts of a verdict on what a program saw.
-    pub(crate) fn heed(&self, verdict: Result<(), Violation>) -> Result<(), Violation> {
-        if self.deaf { Ok(()) } else { verdict }
+    pub(crate) fn unless_black_box_only(
+        &self,
+        verdict: Result<(), Violation>,
+    ) -> Result<(), Violation> {
+        if self.black_box_only { Ok(()) } else { verdict }
     }
 }

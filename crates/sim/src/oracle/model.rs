@@ -9,23 +9,23 @@
 
 use std::collections::BTreeMap;
 
-use plurix_wire::line_pages::{LinePages, StagedLine};
-use plurix_wire::record::{Body, Record};
+use plurix_wire::team_checkpoint_pages::{StagedTeamCheckpoint, TeamCheckpointPages};
+use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{
-    CommitId, CommitNumber, CommitSequence, Generation, Incarnation, LINE_BYTES, LINES_PER_PAGE,
-    LineNumber, PageBytes, PageNumber, WriteSet, WriteSetBuilder,
+    CACHE_LINE_BYTES, CACHE_LINES_PER_PAGE, CacheLineNumber, CommitId, CommitNumber,
+    CommitSequence, Generation, Incarnation, PageBytes, PageNumber, WriteSet, WriteSetBuilder,
 };
 
 /// A commit as seen by those who live in a generation; ordered by generation, then number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct Moment {
+pub struct CommitPoint {
     /// Whose eyes it is seen with.
     pub generation: Generation,
     /// The commit; zero before the first.
     pub number: CommitNumber,
 }
 
-impl Moment {
+impl CommitPoint {
     /// Commit `number`, as `generation` sees it.
     #[must_use]
     pub const fn new(generation: Generation, number: CommitNumber) -> Self {
@@ -33,20 +33,20 @@ impl Moment {
     }
 }
 
-impl std::fmt::Display for Moment {
+impl std::fmt::Display for CommitPoint {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}{}", self.generation, self.number)
     }
 }
 
-type Line = [u8; LINE_BYTES];
+type CacheLine = [u8; CACHE_LINE_BYTES];
 
 /// What a line held from a commit on.
-type Version = (Moment, Line);
+type Version = (CommitPoint, CacheLine);
 
 /// A commit in the log.
 #[derive(Debug)]
-pub struct Truth {
+pub struct LoggedCommit {
     /// Who asked for it.
     pub id: CommitId,
     /// The bytes changed.
@@ -57,21 +57,21 @@ pub struct Truth {
 #[derive(Debug, Default)]
 pub struct Model {
     /// By number, then by the generation that wrote it.
-    commits: BTreeMap<(CommitNumber, Generation), Truth>,
-    lines: BTreeMap<LineNumber, Vec<Version>>,
+    commits: BTreeMap<(CommitNumber, Generation), LoggedCommit>,
+    cache_lines: BTreeMap<CacheLineNumber, Vec<Version>>,
     /// The ids that the log holds now.
     ids: BTreeMap<CommitId, CommitNumber>,
     /// Through which commit each generation sees each of those that it goes back to.
-    sights: BTreeMap<Generation, BTreeMap<Generation, CommitNumber>>,
-    newest: Moment,
+    ancestry: BTreeMap<Generation, BTreeMap<Generation, CommitNumber>>,
+    newest: CommitPoint,
     /// Pages of a recovery line that is not complete.
-    staged: StagedLine,
+    staged: StagedTeamCheckpoint,
 }
 
 impl Model {
     /// The newest commit of the log.
     #[must_use]
-    pub fn newest(&self) -> Moment {
+    pub fn newest(&self) -> CommitPoint {
         self.newest
     }
 
@@ -90,44 +90,45 @@ impl Model {
     }
 
     /// Whether what was there `at` a moment is behind what `generation` sees, or is just that.
-    pub(crate) fn is_seen(&self, generation: Generation, at: Moment) -> bool {
+    pub(crate) fn is_visible(&self, generation: Generation, at: CommitPoint) -> bool {
         self.sees(generation, at)
     }
 
     /// The commit that has number `at.number` in the eyes of `at.generation`.
     #[must_use]
-    pub fn commit(&self, at: Moment) -> Option<&Truth> {
+    pub fn commit(&self, at: CommitPoint) -> Option<&LoggedCommit> {
         let written = self
             .commits
             .range((at.number, Generation(0))..=(at.number, at.generation));
-        let mut truths = written.rev();
-        let seen = truths.find(|((number, written), _)| {
-            let written = Moment::new(*written, *number);
+        let mut candidates = written.rev();
+        let seen = candidates.find(|((number, written), _)| {
+            let written = CommitPoint::new(*written, *number);
             self.sees(at.generation, written)
         });
-        seen.map(|(_, truth)| truth)
+        seen.map(|(_, logged)| logged)
     }
 
     /// Whether what was `written` belongs to what `generation` sees.
-    fn sees(&self, generation: Generation, written: Moment) -> bool {
-        sees(&self.sights, generation, written)
+    fn sees(&self, generation: Generation, written: CommitPoint) -> bool {
+        sees(&self.ancestry, generation, written)
     }
 
-    /// The next record of the log; see [`in_order`](super::numbering::in_order) for whether it may
+    /// The next record of the log; see [`in_order`](super::numbering::check_order) for whether it may
     /// be that.
     pub fn replay(&mut self, record: &Record) {
-        let at = Moment::new(record.stamp.generation, record.stamp.number);
+        let at = CommitPoint::new(record.stamp.generation, record.stamp.number);
         match &record.body {
             Body::Commit { id, writes, .. } => self.append(at, *id, writes.clone()),
-            Body::LinePages {
+            Body::TeamCheckpointChunk {
                 team,
-                piece,
+                chunk,
                 writes,
-            } => self.staged.add(*team, *piece, writes),
-            Body::RecoveryLine { team, pieces, .. } => {
-                let pages = self.staged.take(*team, *pieces);
+            } => self.staged.add(*team, *chunk, writes),
+            Body::TeamCheckpoint { team, chunks, .. } => {
+                let pages = self.staged.take(*team, *chunks);
                 // Each station's part ascends for itself.
-                let pages: BTreeMap<_, _> = pages.iter().flat_map(LinePages::each).collect();
+                let pages: BTreeMap<_, _> =
+                    pages.iter().flat_map(TeamCheckpointPages::iter).collect();
                 let mut writes = WriteSetBuilder::new();
                 for (page, bytes) in pages {
                     writes.push(page, 0, &bytes);
@@ -144,88 +145,88 @@ impl Model {
     }
 
     /// A commit is appended to the log.
-    pub fn append(&mut self, at: Moment, id: CommitId, writes: WriteSet) {
+    pub fn append(&mut self, at: CommitPoint, id: CommitId, writes: WriteSet) {
         for section in writes.sections() {
-            for line in section.lines().lines() {
-                let number = LineNumber::new(section.page(), line as u32);
-                let versions = self.lines.entry(number).or_default();
+            for line in section.cache_lines().indices() {
+                let number = CacheLineNumber::new(section.page(), line as u32);
+                let versions = self.cache_lines.entry(number).or_default();
                 let mut before = versions.iter().rev();
                 let before =
-                    before.find(|(written, _)| sees(&self.sights, at.generation, *written));
-                let mut bytes = before.map_or([0; LINE_BYTES], |(_, bytes)| *bytes);
-                let start = line * LINE_BYTES;
-                for run in section.runs() {
-                    let at = usize::from(run.offset);
+                    before.find(|(written, _)| sees(&self.ancestry, at.generation, *written));
+                let mut bytes = before.map_or([0; CACHE_LINE_BYTES], |(_, bytes)| *bytes);
+                let start = line * CACHE_LINE_BYTES;
+                for extent in section.extents() {
+                    let at = usize::from(extent.offset);
                     let from = at.max(start);
-                    let to = (at + run.bytes.len()).min(start + LINE_BYTES);
+                    let to = (at + extent.bytes.len()).min(start + CACHE_LINE_BYTES);
                     if from < to {
                         bytes[from - start..to - start]
-                            .copy_from_slice(&run.bytes[from - at..to - at]);
+                            .copy_from_slice(&extent.bytes[from - at..to - at]);
                     }
                 }
                 versions.push((at, bytes));
             }
         }
         self.ids.insert(id, at.number);
-        let truth = Truth { id, writes };
-        self.commits.insert((at.number, at.generation), truth);
+        let logged = LoggedCommit { id, writes };
+        self.commits.insert((at.number, at.generation), logged);
         self.newest = at;
     }
 
-    /// `generation` begins at `cut`: what came after it is seen by older generations only.
-    pub fn begin_generation(&mut self, generation: Generation, cut: CommitNumber) {
-        let ended = self.newest.generation;
-        self.branch(generation, ended, cut);
-        let later = self.commits.range((cut.next(), Generation(0))..);
-        let later: Vec<_> = later.map(|(key, truth)| (*key, truth.id)).collect();
+    /// `generation` begins at `rollback_point`: what came after it is seen by older generations only.
+    pub fn begin_generation(&mut self, generation: Generation, rollback_point: CommitNumber) {
+        let previous = self.newest.generation;
+        self.branch(generation, previous, rollback_point);
+        let later = self.commits.range((rollback_point.next(), Generation(0))..);
+        let later: Vec<_> = later.map(|(key, logged)| (*key, logged.id)).collect();
         for ((number, written), id) in later {
-            let at = Moment::new(written, number);
-            if self.sees(ended, at) {
+            let at = CommitPoint::new(written, number);
+            if self.sees(previous, at) {
                 self.ids.remove(&id);
             }
         }
     }
 
-    /// `generation` begins at `cut`, as its generation saw it: what others did since is not seen, and
+    /// `generation` begins at `rollback_point`, as its generation saw it: what others did since is not seen, and
     /// what was taken back from it is seen again.
-    pub fn go_back(&mut self, generation: Generation, cut: Moment) {
-        self.branch(generation, cut.generation, cut.number);
+    pub fn roll_back(&mut self, generation: Generation, rollback_point: CommitPoint) {
+        self.branch(generation, rollback_point.generation, rollback_point.number);
         let all = self.commits.iter();
         let seen = all.filter(|((number, written), _)| {
-            let written = Moment::new(*written, *number);
+            let written = CommitPoint::new(*written, *number);
             self.sees(generation, written)
         });
         self.ids = seen
-            .map(|((number, _), truth)| (truth.id, *number))
+            .map(|((number, _), logged)| (logged.id, *number))
             .collect();
     }
 
-    /// `generation` sees what `from` does, through commit `cut`.
-    fn branch(&mut self, generation: Generation, from: Generation, cut: CommitNumber) {
-        let mut sight = self.sights.get(&from).cloned().unwrap_or_default();
-        sight
+    /// `generation` sees what `from` does, through commit `rollback_point`.
+    fn branch(&mut self, generation: Generation, from: Generation, rollback_point: CommitNumber) {
+        let mut ancestors = self.ancestry.get(&from).cloned().unwrap_or_default();
+        ancestors
             .values_mut()
-            .for_each(|through| *through = cut.min(*through));
-        sight.insert(from, cut);
-        self.sights.insert(generation, sight);
-        self.newest = Moment::new(generation, cut);
+            .for_each(|through| *through = rollback_point.min(*through));
+        ancestors.insert(from, rollback_point);
+        self.ancestry.insert(generation, ancestors);
+        self.newest = CommitPoint::new(generation, rollback_point);
     }
 
     /// The commits of a life from `first` on are as if they had never been: nobody else has seen them.
-    pub(crate) fn undo(&mut self, life: Incarnation, first: CommitNumber) {
-        let (sights, living) = (&self.sights, self.newest.generation);
+    pub(crate) fn undo(&mut self, incarnation: Incarnation, first: CommitNumber) {
+        let (ancestry, current) = (&self.ancestry, self.newest.generation);
         let later = self.commits.split_off(&(first, Generation(0)));
-        for (key, truth) in later {
-            let written = Moment::new(key.1, key.0);
-            if truth.id.incarnation != life || !sees(sights, living, written) {
-                self.commits.insert(key, truth);
+        for (key, logged) in later {
+            let written = CommitPoint::new(key.1, key.0);
+            if logged.id.incarnation != incarnation || !sees(ancestry, current, written) {
+                self.commits.insert(key, logged);
                 continue;
             }
-            self.ids.remove(&truth.id);
-            for section in truth.writes.sections() {
-                for line in section.lines().lines() {
-                    let line = LineNumber::new(section.page(), line as u32);
-                    let versions = self.lines.get_mut(&line).expect("it was written");
+            self.ids.remove(&logged.id);
+            for section in logged.writes.sections() {
+                for line in section.cache_lines().indices() {
+                    let line = CacheLineNumber::new(section.page(), line as u32);
+                    let versions = self.cache_lines.get_mut(&line).expect("it was written");
                     versions.retain(|(at, _)| *at != written);
                 }
             }
@@ -233,34 +234,34 @@ impl Model {
     }
 
     /// What came after `number` never happened: nobody can have seen it.
-    pub(crate) fn forget_after(&mut self, number: CommitNumber) {
-        let (sights, living) = (&self.sights, self.newest.generation);
+    pub(crate) fn truncate_after(&mut self, number: CommitNumber) {
+        let (ancestry, current) = (&self.ancestry, self.newest.generation);
         let later = self.commits.split_off(&(number.next(), Generation(0)));
-        for (key, truth) in later {
-            let written = Moment::new(key.1, key.0);
-            if sees(sights, living, written) {
-                self.ids.remove(&truth.id);
+        for (key, logged) in later {
+            let written = CommitPoint::new(key.1, key.0);
+            if sees(ancestry, current, written) {
+                self.ids.remove(&logged.id);
             } else {
-                self.commits.insert(key, truth);
+                self.commits.insert(key, logged);
             }
         }
-        for versions in self.lines.values_mut() {
+        for versions in self.cache_lines.values_mut() {
             // What nobody sees any more stands at the end of its generation, so this looks at what is
             // cut off and little more.
             let last = versions.iter().rposition(|(written, _)| {
-                sees(sights, living, *written) && written.number <= number
+                sees(ancestry, current, *written) && written.number <= number
             });
             let later = versions.split_off(last.map_or(0, |last| last + 1));
             let lost = later.into_iter();
-            versions.extend(lost.filter(|(written, _)| !sees(sights, living, *written)));
+            versions.extend(lost.filter(|(written, _)| !sees(ancestry, current, *written)));
         }
         self.newest.number = self.newest.number.min(number);
     }
 
     /// The newest commit before `at` that wrote `line`; zero if there is none.
     #[must_use]
-    pub fn last_writer(&self, line: LineNumber, at: Moment) -> CommitNumber {
-        let before = Moment {
+    pub fn last_writer(&self, line: CacheLineNumber, at: CommitPoint) -> CommitNumber {
+        let before = CommitPoint {
             number: CommitNumber(at.number.0.saturating_sub(1)),
             ..at
         };
@@ -270,50 +271,50 @@ impl Model {
 
     /// The newest version of `line` at `at`. Versions are in order of the moment they were written, so
     /// only those of older generations behind their successors' beginning are looked at in vain.
-    fn version(&self, line: LineNumber, at: Moment) -> Option<&Version> {
-        let versions = self.lines.get(&line)?;
+    fn version(&self, line: CacheLineNumber, at: CommitPoint) -> Option<&Version> {
+        let versions = self.cache_lines.get(&line)?;
         let end = versions.partition_point(|(written, _)| *written <= at);
         let mut seen = versions[..end].iter().rev();
         seen.find(|(written, _)| written.number <= at.number && self.sees(at.generation, *written))
     }
 
     /// The bytes of `line` after commit `at`.
-    pub(crate) fn line(&self, line: LineNumber, at: Moment) -> Line {
+    pub(crate) fn cache_line(&self, line: CacheLineNumber, at: CommitPoint) -> CacheLine {
         let version = self.version(line, at);
-        version.map_or([0; LINE_BYTES], |(_, bytes)| *bytes)
+        version.map_or([0; CACHE_LINE_BYTES], |(_, bytes)| *bytes)
     }
 
     /// The byte at `offset` of the heap after commit `at`.
     #[must_use]
-    pub fn byte(&self, offset: u64, at: Moment) -> u8 {
-        let line = self.line(LineNumber(offset / LINE_BYTES as u64), at);
-        line[(offset % LINE_BYTES as u64) as usize]
+    pub fn byte(&self, offset: u64, at: CommitPoint) -> u8 {
+        let line = self.cache_line(CacheLineNumber(offset / CACHE_LINE_BYTES as u64), at);
+        line[(offset % CACHE_LINE_BYTES as u64) as usize]
     }
 
     /// The bytes of `page` after commit `at`.
     #[must_use]
-    pub fn page(&self, page: PageNumber, at: Moment) -> Box<PageBytes> {
+    pub fn page(&self, page: PageNumber, at: CommitPoint) -> Box<PageBytes> {
         let mut bytes = Box::new([0; plurix_wire::PAGE_BYTES]);
-        let first = LineNumber::new(page, 0);
-        let last = LineNumber::new(page, LINES_PER_PAGE as u32 - 1);
-        for (line, _) in self.lines.range(first..=last) {
-            let start = line.index() * LINE_BYTES;
-            bytes[start..start + LINE_BYTES].copy_from_slice(&self.line(*line, at));
+        let first = CacheLineNumber::new(page, 0);
+        let last = CacheLineNumber::new(page, CACHE_LINES_PER_PAGE as u32 - 1);
+        for (line, _) in self.cache_lines.range(first..=last) {
+            let start = line.index() * CACHE_LINE_BYTES;
+            bytes[start..start + CACHE_LINE_BYTES].copy_from_slice(&self.cache_line(*line, at));
         }
         bytes
     }
 }
 
 fn sees(
-    sights: &BTreeMap<Generation, BTreeMap<Generation, CommitNumber>>,
+    ancestry: &BTreeMap<Generation, BTreeMap<Generation, CommitNumber>>,
     generation: Generation,
-    written: Moment,
+    written: CommitPoint,
 ) -> bool {
     if written.generation == generation {
         return true;
     }
-    let sight = sights.get(&generation);
-    let through = sight.and_then(|sight| sight.get(&written.generation));
+    let ancestors = ancestry.get(&generation);
+    let through = ancestors.and_then(|ancestors| ancestors.get(&written.generation));
     through.is_some_and(|through| written.number <= *through)
 }
 
@@ -323,67 +324,80 @@ mod tests {
     use super::*;
 
     fn write(value: u8) -> WriteSet {
-        WriteSet::of(PageNumber(0), 60, &[value; 8])
+        WriteSet::single(PageNumber(0), 60, &[value; 8])
     }
 
     #[test]
-    fn each_generation_sees_its_own_story() {
+    fn each_generation_sees_its_own_timeline() {
         let mut model = Model::default();
         (1..=3).for_each(|n| model.append(at(0, n), CommitId::default(), write(n as u8)));
         model.begin_generation(Generation(1), CommitNumber(2));
         model.append(at(1, 3), CommitId::default(), write(9));
-        for (moment, value) in [(at(0, 2), 2), (at(0, 3), 3), (at(1, 2), 2), (at(1, 3), 9)] {
-            assert_eq!(model.byte(60, moment), value, "{moment}");
-            assert_eq!(model.byte(67, moment), value, "{moment}");
+        for (point, value) in [(at(0, 2), 2), (at(0, 3), 3), (at(1, 2), 2), (at(1, 3), 9)] {
+            assert_eq!(model.byte(60, point), value, "{point}");
+            assert_eq!(model.byte(67, point), value, "{point}");
         }
-        assert_eq!(model.last_writer(LineNumber(0), at(1, 4)), CommitNumber(3));
-        assert_eq!(model.last_writer(LineNumber(0), at(1, 3)), CommitNumber(2));
+        assert_eq!(
+            model.last_writer(CacheLineNumber(0), at(1, 4)),
+            CommitNumber(3)
+        );
+        assert_eq!(
+            model.last_writer(CacheLineNumber(0), at(1, 3)),
+            CommitNumber(2)
+        );
     }
 
     #[test]
-    fn what_was_taken_back_can_be_gone_back_to() {
+    fn can_roll_back_to_an_abandoned_timeline() {
         let mut model = Model::default();
         (1..=4).for_each(|n| model.append(at(0, n), id(n), write(n as u8)));
-        model.go_back(Generation(1), at(0, 2));
+        model.roll_back(Generation(1), at(0, 2));
         model.append(at(1, 3), id(9), write(9));
         assert_eq!(model.number_of(id(3)), None);
-        model.go_back(Generation(3), at(0, 3));
+        model.roll_back(Generation(3), at(0, 3));
         model.append(at(3, 4), id(4), write(8));
-        for (moment, value) in [
+        for (point, value) in [
             (at(0, 4), 4),
             (at(1, 2), 2),
             (at(1, 3), 9),
             (at(3, 3), 3),
             (at(3, 4), 8),
         ] {
-            assert_eq!(model.byte(60, moment), value, "{moment}");
+            assert_eq!(model.byte(60, point), value, "{point}");
         }
         let numbers = [3, 4, 9].map(|n| model.number_of(id(n)).map(|number| number.0));
         assert_eq!(numbers, [Some(3), Some(4), None]);
-        model.forget_after(CommitNumber(3));
+        model.truncate_after(CommitNumber(3));
         assert_eq!(model.byte(60, at(3, 3)), 3);
         assert_eq!(model.byte(60, at(1, 3)), 9);
     }
 
     #[test]
-    fn what_is_undone_is_as_it_was_and_what_others_wrote_stays() {
+    fn undo_removes_only_that_incarnations_commits() {
         let mut model = Model::default();
-        let by = |life, n| CommitId::new(Incarnation(life), CommitSequence(n));
+        let by = |incarnation, n| CommitId::new(Incarnation(incarnation), CommitSequence(n));
         model.append(at(0, 1), by(1, 1), write(1));
-        model.append(at(0, 2), by(2, 1), WriteSet::of(PageNumber(1), 0, &[2; 8]));
+        model.append(
+            at(0, 2),
+            by(2, 1),
+            WriteSet::single(PageNumber(1), 0, &[2; 8]),
+        );
         model.append(at(0, 3), by(1, 2), write(3));
         model.undo(Incarnation(1), CommitNumber(2));
         assert_eq!(model.byte(60, at(0, 3)), 1);
         assert_eq!(model.byte(4096, at(0, 3)), 2);
-        assert_eq!(model.last_writer(LineNumber(0), at(0, 9)), CommitNumber(1));
+        assert_eq!(
+            model.last_writer(CacheLineNumber(0), at(0, 9)),
+            CommitNumber(1)
+        );
         assert_eq!(model.number_of(by(1, 2)), None);
     }
 
     #[test]
-    fn what_nobody_saw_never_happened() {
+    fn truncated_commits_can_be_replaced() {
         let mut model = Model::default();
         (1..=3).for_each(|n| model.append(at(0, n), CommitId::default(), write(n as u8)));
-        model.forget_after(CommitNumber(1));
+        model.truncate_after(CommitNumber(1));
         model.append(at(0, 2), CommitId::default(), write(7));
         assert_eq!(model.byte(60, at(0, 2)), 7);
         assert_eq!(model.newest(), at(0, 2));

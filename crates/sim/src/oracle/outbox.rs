@@ -16,13 +16,13 @@ pub(crate) struct Outbox(Vec<u64>);
 
 impl Outbox {
     /// An entry is delivered, which stands for `value` and no other does.
-    pub(crate) fn delivered(&mut self, number: u64, value: u64) -> Result<(), Violation> {
-        let told = self.0.len() as u64;
+    pub(crate) fn on_delivery(&mut self, number: u64, value: u64) -> Result<(), Violation> {
+        let delivered = self.0.len() as u64;
         demand!(
-            (1..=told + 1).contains(&number),
-            "entry {number} was delivered when {told} had been"
+            (1..=delivered + 1).contains(&number),
+            "entry {number} was delivered when {delivered} had been"
         );
-        if number > told {
+        if number > delivered {
             self.0.push(value);
         }
         let before = self.0[number as usize - 1];
@@ -34,8 +34,8 @@ impl Outbox {
     }
 
     /// In the end, these are the entries that were pushed, as the heap has it.
-    pub(crate) fn complete(&self, pushed: &[u64]) -> Result<(), Violation> {
-        let (told, count) = (self.0.len(), pushed.len());
+    pub(crate) fn check_complete(&self, pushed: &[u64]) -> Result<(), Violation> {
+        let (delivered, count) = (self.0.len(), pushed.len());
         let differs = self.0.iter().zip(pushed).position(|(a, b)| a != b);
         demand!(
             differs.is_none(),
@@ -43,8 +43,8 @@ impl Outbox {
             differs.unwrap_or(0) + 1
         );
         demand!(
-            told == count,
-            "{told} entries were delivered, and {count} were pushed in the end"
+            delivered == count,
+            "{delivered} entries were delivered, and {count} were pushed in the end"
         );
         Ok(())
     }
@@ -52,36 +52,36 @@ impl Outbox {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::objects;
+    use super::super::testing::assert_violation;
     use super::*;
 
-    fn told(entries: &[(u64, u64)]) -> Result<Outbox, Violation> {
+    fn deliver_all(entries: &[(u64, u64)]) -> Result<Outbox, Violation> {
         let mut outbox = Outbox::default();
         let mut entries = entries.iter();
-        entries.try_for_each(|(number, value)| outbox.delivered(*number, *value))?;
+        entries.try_for_each(|(number, value)| outbox.on_delivery(*number, *value))?;
         Ok(outbox)
     }
 
     #[test]
-    fn what_comes_out_of_order_is_noticed() {
-        assert!(told(&[(1, 7), (2, 8), (1, 7), (2, 8), (3, 9)]).is_ok());
-        objects(told(&[(2, 8)]), "was delivered when 0");
-        objects(told(&[(1, 7), (3, 9)]), "was delivered when 1");
-        objects(told(&[(0, 7)]), "was delivered when 0");
+    fn detects_out_of_order_delivery() {
+        assert!(deliver_all(&[(1, 7), (2, 8), (1, 7), (2, 8), (3, 9)]).is_ok());
+        assert_violation(deliver_all(&[(2, 8)]), "was delivered when 0");
+        assert_violation(deliver_all(&[(1, 7), (3, 9)]), "was delivered when 1");
+        assert_violation(deliver_all(&[(0, 7)]), "was delivered when 0");
     }
 
     #[test]
-    fn what_was_taken_back_is_noticed() {
-        objects(told(&[(1, 7), (1, 8)]), "and again as");
-        let outbox = told(&[(1, 7), (2, 8)]).expect("in order");
-        assert_eq!(outbox.complete(&[7, 8]), Ok(()));
-        objects(outbox.complete(&[7, 9]), "taken back");
-        objects(outbox.complete(&[7]), "were pushed");
+    fn detects_rollback_of_delivered_entry() {
+        assert_violation(deliver_all(&[(1, 7), (1, 8)]), "and again as");
+        let outbox = deliver_all(&[(1, 7), (2, 8)]).expect("in order");
+        assert_eq!(outbox.check_complete(&[7, 8]), Ok(()));
+        assert_violation(outbox.check_complete(&[7, 9]), "taken back");
+        assert_violation(outbox.check_complete(&[7]), "were pushed");
     }
 
     #[test]
-    fn what_is_never_delivered_is_noticed() {
-        let outbox = told(&[(1, 7)]).expect("in order");
-        objects(outbox.complete(&[7, 8]), "were pushed");
+    fn detects_undelivered_entry() {
+        let outbox = deliver_all(&[(1, 7)]).expect("in order");
+        assert_violation(outbox.check_complete(&[7, 8]), "were pushed");
     }
 }

@@ -8,7 +8,7 @@ use plurix_protocol::leader::{Leader, ReplayError, Settings};
 use plurix_server::core::Core;
 use plurix_store::Store;
 use plurix_store::simulated::SimulatedDisk;
-use plurix_wire::record::Record;
+use plurix_wire::wal_record::Record;
 use plurix_wire::{PAGE_BYTES, PageBytes, PageNumber};
 
 use super::{Violation, demand};
@@ -20,9 +20,9 @@ const ORACLE: &str = "replica";
 pub(crate) struct Replica {
     leader: Leader,
     /// The pages of the checkpoint; what later ones write is not seen.
-    copies: BTreeMap<PageNumber, Arc<PageBytes>>,
+    checkpoint_pages: BTreeMap<PageNumber, Arc<PageBytes>>,
     /// Why it cannot follow the log.
-    lost: Option<ReplayError>,
+    replay_error: Option<ReplayError>,
 }
 
 impl Replica {
@@ -31,50 +31,50 @@ impl Replica {
         let base = store.base().clone();
         let stored = store.stored_pages();
         let pages = stored.pages().into_iter();
-        let copies: Option<BTreeMap<_, _>> = pages
+        let checkpoint_pages: Option<BTreeMap<_, _>> = pages
             .map(|page| Some((page, stored.read(page).ok()??)))
             .collect();
-        let copies = copies?;
+        let checkpoint_pages = checkpoint_pages?;
         let mut leader = Leader::new(settings);
         let started = base.checkpoint.as_ref();
-        let numbers = copies.keys().copied();
-        let started = started.map(|it| leader.start_from(it.cut, &base.state, numbers));
-        let lost = started.and_then(Result::err);
+        let numbers = checkpoint_pages.keys().copied();
+        let started = started.map(|it| leader.start_from(it.stamp, &base.state, numbers));
+        let replay_error = started.and_then(Result::err);
         Some(Self {
             leader,
-            copies,
-            lost,
+            checkpoint_pages,
+            replay_error,
         })
     }
 
     /// The log has one more record.
-    pub(crate) fn appended(&mut self, record: &Record) {
-        if self.lost.is_none() {
-            let read = |page| Ok::<_, ReplayError>(Arc::clone(&self.copies[&page]));
-            self.lost = self.leader.replay_from(record, read).err();
+    pub(crate) fn on_append(&mut self, record: &Record) {
+        if self.replay_error.is_none() {
+            let read = |page| Ok::<_, ReplayError>(Arc::clone(&self.checkpoint_pages[&page]));
+            self.replay_error = self.leader.replay_with(record, read).err();
         }
     }
 
     /// Compares it with the first page server, all of whose records it has.
-    pub(crate) fn judge(
+    pub(crate) fn check(
         &self,
-        first: &Core<SimulatedDisk>,
+        primary: &Core<SimulatedDisk>,
         pages: impl IntoIterator<Item = PageNumber>,
     ) -> Result<(), Violation> {
-        if let Some(error) = &self.lost {
-            let what = format!("a second page server cannot follow the log: {error}");
-            return Err(Violation::new(ORACLE, what));
+        if let Some(error) = &self.replay_error {
+            let message = format!("a second page server cannot follow the log: {error}");
+            return Err(Violation::new(ORACLE, message));
         }
-        let (number, newest) = (self.leader.number(), first.leader().number());
+        let (number, newest) = (self.leader.last_commit(), primary.leader().last_commit());
         demand!(
             number == newest,
             "the log leads to commit {number}, and the newest is {newest}"
         );
-        let read = |page| Arc::clone(&self.copies[&page]);
+        let read = |page| Arc::clone(&self.checkpoint_pages[&page]);
         let all = |bytes: Option<Arc<PageBytes>>| bytes.map_or([0; PAGE_BYTES], |it| *it);
         let mut pages = pages.into_iter();
         let differs =
-            pages.find(|page| all(self.leader.page_from(*page, read)) != all(first.page(*page)));
+            pages.find(|page| all(self.leader.page_with(*page, read)) != all(primary.page(*page)));
         demand!(
             differs.is_none(),
             "who reads the log has other bytes in {differs:?} at commit {number}"

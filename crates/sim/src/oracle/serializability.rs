@@ -5,36 +5,41 @@
 //! and Wing, "Linearizability", TOPLAS 1990. The order is given by the numbers, so one pass over
 //! the reads decides.
 
-use plurix_wire::{CommitNumber, LINE_BYTES, LineNumber};
+use plurix_wire::{CACHE_LINE_BYTES, CacheLineNumber, CommitNumber};
 
-use super::{Attempt, Model, Moment, Violation, demand};
+use super::{Attempt, CommitPoint, Model, Violation, demand};
 
 const ORACLE: &str = "strict serializability";
 
 /// Judges an attempt that was answered `Committed`, as seen by the station's generation.
-pub fn committed(model: &Model, attempt: &Attempt, at: Moment) -> Result<(), Violation> {
-    in_order(model, attempt, at)?;
-    nothing_else(model, attempt, at)
+pub fn check_commit(model: &Model, attempt: &Attempt, at: CommitPoint) -> Result<(), Violation> {
+    check_serial_position(model, attempt, at)?;
+    check_no_extra_writes(model, attempt, at)
 }
 
-/// As [`committed`], for an attempt that may have written more than is told of it, such as what the
+/// As [`check_commit`], for an attempt that may have written more than is told of it, such as what the
 /// library keeps in the heap for itself.
-pub fn in_order(model: &Model, attempt: &Attempt, at: Moment) -> Result<(), Violation> {
+pub fn check_serial_position(
+    model: &Model,
+    attempt: &Attempt,
+    at: CommitPoint,
+) -> Result<(), Violation> {
     demand!(
-        at > attempt.answered_before,
+        at > attempt.acknowledged_before,
         "commit {at} was begun after {} was answered",
-        attempt.answered_before
+        attempt.acknowledged_before
     );
-    let truth = model.commit(at);
+    let logged = model.commit(at);
     demand!(
-        truth.is_some_and(|truth| Some(truth.id) == attempt.id),
+        logged.is_some_and(|logged| Some(logged.id) == attempt.id),
         "{:?} was answered {at}, where the log has {:?}",
         attempt.id,
-        truth.map(|truth| truth.id)
+        logged.map(|logged| logged.id)
     );
     for range in &attempt.reads {
-        let lines = range.start / LINE_BYTES as u64..=(range.end - 1) / LINE_BYTES as u64;
-        for line in lines.map(LineNumber) {
+        let lines =
+            range.start / CACHE_LINE_BYTES as u64..=(range.end - 1) / CACHE_LINE_BYTES as u64;
+        for line in lines.map(CacheLineNumber) {
             let writer = model.last_writer(line, at);
             demand!(
                 writer <= attempt.at.number,
@@ -43,7 +48,7 @@ pub fn in_order(model: &Model, attempt: &Attempt, at: Moment) -> Result<(), Viol
             );
         }
     }
-    for (&offset, &byte) in &attempt.own {
+    for (&offset, &byte) in &attempt.writes {
         let found = model.byte(offset, at);
         demand!(
             found == byte,
@@ -54,18 +59,22 @@ pub fn in_order(model: &Model, attempt: &Attempt, at: Moment) -> Result<(), Viol
 }
 
 /// Whatever the commit says it changed beyond what the program wrote must be as it was.
-fn nothing_else(model: &Model, attempt: &Attempt, at: Moment) -> Result<(), Violation> {
-    let before = Moment {
+fn check_no_extra_writes(
+    model: &Model,
+    attempt: &Attempt,
+    at: CommitPoint,
+) -> Result<(), Violation> {
+    let before = CommitPoint {
         number: CommitNumber(at.number.0 - 1),
         ..at
     };
-    let truth = model.commit(at).into_iter();
-    for section in truth.flat_map(|truth| truth.writes.sections()) {
-        for run in section.runs() {
-            for (ahead, byte) in run.bytes.iter().enumerate() {
-                let offset = section.page().offset() + u64::from(run.offset) + ahead as u64;
+    let logged = model.commit(at).into_iter();
+    for section in logged.flat_map(|logged| logged.writes.sections()) {
+        for extent in section.extents() {
+            for (index, byte) in extent.bytes.iter().enumerate() {
+                let offset = section.page().offset() + u64::from(extent.offset) + index as u64;
                 demand!(
-                    attempt.own.contains_key(&offset) || model.byte(offset, before) == *byte,
+                    attempt.writes.contains_key(&offset) || model.byte(offset, before) == *byte,
                     "commit {at} changed offset {offset:#x}, which its program did not write"
                 );
             }
@@ -76,59 +85,65 @@ fn nothing_else(model: &Model, attempt: &Attempt, at: Moment) -> Result<(), Viol
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{at, id, model, objects};
+    use super::super::testing::{assert_violation, at, id, model};
     use super::*;
 
     /// An attempt that read the first line at commit 1 and became commit 3, which wrote offset 128.
     fn attempt() -> Attempt {
         Attempt {
             at: at(0, 1),
-            answered_before: at(0, 1),
+            acknowledged_before: at(0, 1),
             reads: std::iter::once(0..8).collect(),
-            own: (128..136).map(|offset| (offset, 3)).collect(),
+            writes: (128..136).map(|offset| (offset, 3)).collect(),
             id: Some(id(3)),
             ..Attempt::default()
         }
     }
 
     #[test]
-    fn one_that_could_have_run_at_its_number_is_right() {
+    fn accepts_serializable_commit() {
         let model = model(&[(0, 1), (64, 2), (128, 3)]);
-        assert_eq!(committed(&model, &attempt(), at(0, 3)), Ok(()));
+        assert_eq!(check_commit(&model, &attempt(), at(0, 3)), Ok(()));
     }
 
     #[test]
-    fn a_line_read_that_was_written_between_snapshot_and_commit_is_noticed() {
+    fn detects_read_overwritten_before_commit() {
         let model = model(&[(0, 1), (56, 2), (128, 3)]);
-        objects(committed(&model, &attempt(), at(0, 3)), "wrote it before");
+        assert_violation(
+            check_commit(&model, &attempt(), at(0, 3)),
+            "wrote it before",
+        );
     }
 
     #[test]
-    fn a_commit_before_one_that_was_answered_is_noticed() {
+    fn detects_real_time_order_violation() {
         let model = model(&[(0, 1), (64, 2), (128, 3)]);
         let late = Attempt {
-            answered_before: at(0, 3),
+            acknowledged_before: at(0, 3),
             ..attempt()
         };
-        objects(committed(&model, &late, at(0, 3)), "begun after");
+        assert_violation(check_commit(&model, &late, at(0, 3)), "begun after");
     }
 
     #[test]
-    fn an_answer_that_belongs_to_another_commit_is_noticed() {
+    fn detects_acknowledgment_with_wrong_number() {
         let model = model(&[(0, 1), (64, 2), (128, 3)]);
-        objects(committed(&model, &attempt(), at(0, 2)), "the log has");
-        objects(committed(&model, &attempt(), at(0, 4)), "the log has None");
+        assert_violation(check_commit(&model, &attempt(), at(0, 2)), "the log has");
+        assert_violation(
+            check_commit(&model, &attempt(), at(0, 4)),
+            "the log has None",
+        );
     }
 
     #[test]
-    fn bytes_other_than_the_program_wrote_are_noticed() {
+    fn detects_logged_bytes_that_program_did_not_write() {
         let wrong = model(&[(0, 1), (64, 2), (128, 4)]);
-        objects(committed(&wrong, &attempt(), at(0, 3)), "wrote 3");
+        assert_violation(check_commit(&wrong, &attempt(), at(0, 3)), "wrote 3");
         let right = model(&[(0, 1), (64, 2), (128, 3)]);
         let less = Attempt {
-            own: (128..132).map(|offset| (offset, 3)).collect(),
+            writes: (128..132).map(|offset| (offset, 3)).collect(),
             ..attempt()
         };
-        objects(committed(&right, &less, at(0, 3)), "did not write");
+        assert_violation(check_commit(&right, &less, at(0, 3)), "did not write");
     }
 }

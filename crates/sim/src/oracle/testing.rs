@@ -1,17 +1,17 @@
 //! What the oracles' tests are made of: each feeds an oracle one good and one bad input, and sees
 //! the violation.
 
-use plurix_wire::record::{Body, Record, Stamp};
+use plurix_wire::wal_record::{Body, Record, Stamp};
 use plurix_wire::{
     CommitId, CommitNumber, CommitSequence, Generation, Incarnation, PAGE_BYTES, PageNumber, Term,
     WriteSet,
 };
 
-use super::{Model, Moment, Violation};
+use super::{CommitPoint, Model, Violation};
 
 /// A commit as seen by a generation.
-pub(super) fn at(generation: u32, number: u64) -> Moment {
-    Moment::new(Generation(generation), CommitNumber(number))
+pub(super) fn at(generation: u32, number: u64) -> CommitPoint {
+    CommitPoint::new(Generation(generation), CommitNumber(number))
 }
 
 /// The commit id that a test calls `name`.
@@ -22,7 +22,7 @@ pub(super) fn id(name: u64) -> CommitId {
 /// Eight bytes of `value` at `offset` of the heap.
 pub(super) fn write(offset: u64, value: u8) -> WriteSet {
     let within = offset as usize % PAGE_BYTES;
-    WriteSet::of(PageNumber::of(offset), within, &[value; 8])
+    WriteSet::single(PageNumber::containing(offset), within, &[value; 8])
 }
 
 /// Commits 1, 2, ... of generation 0, each with its eight bytes.
@@ -35,24 +35,24 @@ pub(super) fn model(writes: &[(u64, u8)]) -> Model {
 }
 
 /// The record of a commit.
-pub(super) fn commit(moment: Moment, name: u64, writes: WriteSet) -> Record {
+pub(super) fn commit(point: CommitPoint, name: u64, writes: WriteSet) -> Record {
     let body = Body::Commit {
         id: id(name),
         acknowledged: CommitSequence(0),
         writes,
     };
-    record(moment, body)
+    record(point, body)
 }
 
 /// A record of the first term.
-pub(super) fn record(moment: Moment, body: Body) -> Record {
-    let stamp = Stamp::new(moment.generation, Term(0), moment.number);
+pub(super) fn record(point: CommitPoint, body: Body) -> Record {
+    let stamp = Stamp::new(point.generation, Term(0), point.number);
     Record { stamp, body }
 }
 
 /// Sees that an oracle objects, and to what.
 #[track_caller]
-pub(super) fn objects<T: std::fmt::Debug>(verdict: Result<T, Violation>, because: &str) {
+pub(super) fn assert_violation<T: std::fmt::Debug>(verdict: Result<T, Violation>, expected: &str) {
     let violation = verdict.expect_err("the oracle says nothing");
-    assert!(violation.what.contains(because), "{violation}");
+    assert!(violation.what.contains(expected), "{violation}");
 }

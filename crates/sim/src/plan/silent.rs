@@ -8,7 +8,7 @@ use plurix_protocol::Span;
 use super::Plan;
 use crate::library;
 use crate::nemesis::Fault;
-use crate::random::{Purpose, Random};
+use crate::random::{Random, RandomStream};
 
 /// One seed in this many has silent faults, unless its stations share a host.
 const SILENT_EVERY: u64 = 3;
@@ -32,27 +32,34 @@ impl Plan {
     /// Adds silent crashes to a cluster whose stations claim and run tasks. Such clusters meet
     /// pauses, half-open connections and one-way partitions in their ordinary fault mix.
     pub(super) fn add_silent_crashes(&mut self, seed: u64) {
-        let runs_tasks = self.library == Some(library::Kind::Activities);
+        let runs_tasks = self.library == Some(library::Kind::Tasks);
         if runs_tasks && seed.is_multiple_of(SILENT_EVERY) {
-            self.strike(Fault::CrashHost, Span(2 * self.leader.silence_max.0));
+            self.set_fault(Fault::CrashHost, Span(2 * self.leader.failure_timeout.0));
         }
     }
 
     /// Decides whether the team meets silent faults, and which.
     pub(super) fn draw_silent_faults(&mut self, seed: u64) {
-        if self.team.is_common || !seed.is_multiple_of(SILENT_EVERY) {
+        if self.team.share_host_memory || !seed.is_multiple_of(SILENT_EVERY) {
             return;
         }
-        let random = &mut Random::new(seed, Purpose::Team(14));
+        let random = &mut Random::new(seed, RandomStream::Team(14));
         let timeout = Span::from_millis(random.within(200..400));
         let heartbeat = Span(timeout.0 / 8);
-        (self.leader.silence_max, self.leader.resume_max) = (timeout, timeout);
-        (self.leader.heartbeat, self.station.heartbeat) = (heartbeat, heartbeat);
-        self.station.silence_max = timeout;
-        self.weather.slow_ns = self.weather.slow_ns.min(SLOW_NS_MAX);
+        (self.leader.failure_timeout, self.leader.resume_timeout) = (timeout, timeout);
+        (
+            self.leader.heartbeat_interval,
+            self.station.heartbeat_interval,
+        ) = (heartbeat, heartbeat);
+        self.station.leader_timeout = timeout;
+        self.network.slow_ns_per_byte = self.network.slow_ns_per_byte.min(SLOW_NS_MAX);
 
         // Swarm testing: some seeds have a single kind of fault.
-        let all = [Fault::SILENT, &[Fault::PartOneWay, Fault::PartBothWays]].concat();
+        let all = [
+            Fault::SILENT,
+            &[Fault::PartitionLeaderOneWay, Fault::PartitionLeader],
+        ]
+        .concat();
         let is_single = random.chance(40);
         let kinds = if is_single {
             vec![random.pick(&all)]
@@ -63,24 +70,26 @@ impl Plan {
         let delay_us_max = 20_000 + 2 * phase.0 / 1_000;
         let count = random.pick(&[1, 2, 4, 8]);
         let fault = |_| {
-            let least = random.pick(&[5, delay_us_max / 8]);
-            let delay = Span::from_micros(random.log_within(least..delay_us_max));
+            let min_us = random.pick(&[5, delay_us_max / 8]);
+            let delay = Span::from_micros(random.log_uniform(min_us..delay_us_max));
             (delay, random.pick(&kinds))
         };
         let faults = (0..count).map(fault).collect();
 
         // The other faults end a team by fiat, or stall it for a time that the oracles do not know.
-        let stays = |fault: Fault| {
-            use Fault::{BreakLine, CrashStation, KillLeader, PartTeam, PowerCut};
+        let is_compatible = |fault: Fault| {
+            use Fault::{CrashStation, CutCheckpointLink, CutTeamLink, KillLeader, PowerCut};
             !is_single
                 && matches!(
                     fault,
-                    BreakLine | CrashStation | KillLeader | PartTeam | PowerCut
+                    CutCheckpointLink | CrashStation | KillLeader | CutTeamLink | PowerCut
                 )
         };
-        self.team.strokes.retain(|(_, fault)| stays(*fault));
-        for (_, fault) in &mut self.team.lines.triggers {
-            if !stays(*fault) || random.chance(50) {
+        self.team
+            .timed_faults
+            .retain(|(_, fault)| is_compatible(*fault));
+        for (_, fault) in &mut self.team.checkpoints.triggers {
+            if !is_compatible(*fault) || random.chance(50) {
                 *fault = random.pick(&kinds);
             }
         }

@@ -1,40 +1,40 @@
 //! Counters at the leader's door.
 
 use plurix_protocol::Time;
-use plurix_wire::message::{Item, ToStation};
+use plurix_wire::message::{StreamItem, ToStation};
 
-use super::{Figures, Input};
+use super::{Input, ScaleMetrics};
 use crate::network::Side;
 
 /// What went through, and what the leader took.
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
-    pub(super) figures: Figures,
+    pub(super) metrics: ScaleMetrics,
     pub(super) inputs: Vec<(Time, Input)>,
 }
 
 impl Meter {
     /// A frame leaves for the leader or a station.
-    pub(crate) fn sent(&mut self, to: Side, bytes: usize) {
+    pub(crate) fn on_frame_sent(&mut self, to: Side, bytes: usize) {
         let traffic = match to {
-            Side::Server => &mut self.figures.to_leader,
-            Side::Client => &mut self.figures.to_stations,
+            Side::Server => &mut self.metrics.to_leader,
+            Side::Client => &mut self.metrics.to_stations,
         };
         traffic.messages += 1;
         traffic.bytes += bytes as u64;
     }
 
     /// The leader tells a station what is new.
-    pub(crate) fn told(&mut self, message: &ToStation) {
+    pub(crate) fn on_message_to_station(&mut self, message: &ToStation) {
         if let ToStation::Batch(batch) = message {
-            let is_delta = |item: &&Item| matches!(item, Item::Delta(_));
-            self.figures.deltas += batch.items.iter().filter(is_delta).count() as u64;
-            self.figures.batches += 1;
+            let is_delta = |item: &&StreamItem| matches!(item, StreamItem::Delta(_));
+            self.metrics.deltas += batch.items.iter().filter(is_delta).count() as u64;
+            self.metrics.batches += 1;
         }
     }
 
     /// The leader takes something, by its own clock.
-    pub(crate) fn took(&mut self, now: Time, input: Input) {
+    pub(crate) fn on_leader_input(&mut self, now: Time, input: Input) {
         self.inputs.push((now, input));
     }
 }

@@ -14,16 +14,16 @@ mod replay;
 
 use std::time::Duration;
 
-use plurix_wire::{LINE_BYTES, LINES_PER_PAGE, PAGE_BYTES, PageNumber};
+use plurix_wire::{CACHE_LINE_BYTES, CACHE_LINES_PER_PAGE, PAGE_BYTES, PageNumber};
 use serde::Serialize;
 
 use crate::plan::Plan;
 use crate::random::Random;
-use crate::tally::Tally;
-use crate::trace::Recording;
+use crate::stats::RunStats;
+use crate::trace::TraceOptions;
 use crate::workload::{Author, REGISTER_BYTES, Step};
 use crate::world::World;
-use crate::{Options, Stage};
+use crate::{Options, Target};
 pub(crate) use meter::Meter;
 pub(crate) use replay::Input;
 use replay::replay;
@@ -47,7 +47,7 @@ pub type Clock<'a> = &'a dyn Fn() -> Duration;
 
 /// What was counted.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct Figures {
+pub struct ScaleMetrics {
     /// Stations.
     pub stations: usize,
     /// Pages of the heap.
@@ -81,7 +81,7 @@ pub struct Traffic {
     pub bytes: u64,
 }
 
-impl Figures {
+impl ScaleMetrics {
     /// A count for each commit.
     #[must_use]
     pub fn per_commit(&self, count: u64) -> f64 {
@@ -94,55 +94,55 @@ impl Figures {
 /// # Panics
 /// If an oracle objects to what happens.
 #[must_use]
-pub fn scale(stations: usize, commits: u64, clock: Clock<'_>) -> Figures {
-    let heap = Heap::of(stations);
-    let plan = Plan::of(SEED, Stage::Cluster).for_scale(heap);
+pub fn measure_scale(stations: usize, commits: u64, clock: Clock<'_>) -> ScaleMetrics {
+    let heap = PartitionedHeap::new(stations);
+    let plan = Plan::from_seed(SEED, Target::Cluster).for_scale(heap);
     let settings = plan.leader.clone();
-    let mut world = World::of(plan, SEED, &Options::default(), Recording::default());
+    let mut world = World::from_plan(plan, SEED, &Options::default(), TraceOptions::default());
     world.meter = Some(Meter::default());
-    world.set_out();
+    world.start_cluster();
     // The first transaction of each station reads all of its pages.
-    run_until(&mut world, |tally| tally.read_only >= stations as u64);
-    let (begun, before) = (world.now, world.tally.clone());
+    run_until(&mut world, |stats| stats.read_only >= stations as u64);
+    let (begun, before) = (world.now, world.stats.clone());
     let meter = world.meter.get_or_insert_default();
-    meter.figures = Figures::default();
+    meter.metrics = ScaleMetrics::default();
     let skip = meter.inputs.len();
-    run_until(&mut world, |tally| {
-        tally.answered >= before.answered + commits
+    run_until(&mut world, |stats| {
+        stats.acknowledged >= before.acknowledged + commits
     });
-    let Meter { figures, inputs } = world.meter.take().unwrap_or_default();
+    let Meter { metrics, inputs } = world.meter.take().unwrap_or_default();
     let cost = replay(settings, &inputs, skip, clock);
     assert_eq!(
-        cost.messages, figures.to_stations.messages,
+        cost.messages, metrics.to_stations.messages,
         "a leader repeats itself"
     );
-    Figures {
+    ScaleMetrics {
         stations,
         pages: heap.pages(),
         commits,
-        conflicts: world.tally.conflicts - before.conflicts,
+        conflicts: world.stats.conflicts - before.conflicts,
         virtual_ns: world.now.since(begun).0,
         leader_ns: cost.leader.as_nanos() as u64,
         codec_ns: cost.codec.as_nanos() as u64,
-        ..figures
+        ..metrics
     }
 }
 
-fn run_until(world: &mut World, is_done: impl Fn(&Tally) -> bool) {
-    while !is_done(&world.tally) {
+fn run_until(world: &mut World, is_done: impl Fn(&RunStats) -> bool) {
+    while !is_done(&world.stats) {
         world.advance_time().expect("nothing breaks");
     }
 }
 
 /// Who has which pages: first the shared ones, then those of each station.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Heap {
+pub(crate) struct PartitionedHeap {
     stations: u32,
     shared: u32,
 }
 
-impl Heap {
-    fn of(stations: usize) -> Self {
+impl PartitionedHeap {
+    fn new(stations: usize) -> Self {
         let stations = u32::try_from(stations).expect("fewer stations than pages");
         let private = stations * PRIVATE_PAGES;
         Self {
@@ -168,18 +168,20 @@ impl Heap {
         let own = self.shared + author.index as u32 * PRIVATE_PAGES;
         let read = |at| Step::Read(at..at + REGISTER_BYTES);
         if author.is_first {
-            let runs = [(0, self.shared), (own, PRIVATE_PAGES)];
-            let asks = runs.map(|(first, count)| Step::Prefetch(PageNumber(first), count));
-            let pages = runs.iter().flat_map(|(first, count)| *first..first + count);
+            let ranges = [(0, self.shared), (own, PRIVATE_PAGES)];
+            let prefetches = ranges.map(|(first, count)| Step::Prefetch(PageNumber(first), count));
+            let pages = ranges
+                .iter()
+                .flat_map(|(first, count)| *first..first + count);
             let reads = pages.map(|page| read(PageNumber(page).offset()));
-            return asks.into_iter().chain(reads).collect();
+            return prefetches.into_iter().chain(reads).collect();
         }
         let step = |number| {
             let page = match random.below(u64::from(SHARED_ONE_IN)) {
                 0 => random.below(u64::from(self.shared)) as u32,
                 _ => own + random.below(u64::from(PRIVATE_PAGES)) as u32,
             };
-            let line = random.below(LINES_PER_PAGE as u64) * LINE_BYTES as u64;
+            let line = random.below(CACHE_LINES_PER_PAGE as u64) * CACHE_LINE_BYTES as u64;
             let at = PageNumber(page).offset() + line;
             if number < WRITES {
                 Step::Modify(at)
@@ -198,21 +200,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_write_to_a_shared_page_is_told_to_every_other_station() {
+    fn write_to_shared_page_reaches_every_other_station() {
         let ticks = Cell::new(0);
         let clock = || {
             ticks.set(ticks.get() + 1);
             Duration::from_nanos(ticks.get() * ticks.get())
         };
-        let figures = scale(20, 2000, &clock);
-        assert_eq!(figures.stations, 20);
-        assert_eq!(figures.pages, 2000 + 21);
-        assert!(figures.commits >= 2000);
+        let metrics = measure_scale(20, 2000, &clock);
+        assert_eq!(metrics.stations, 20);
+        assert_eq!(metrics.pages, 2000 + 21);
+        assert!(metrics.commits >= 2000);
         // Of two lines written, each is shared once in a hundred times, and then has 19 holders.
         let expected = 19.0 * 2.0 / 100.0;
-        let deltas = figures.per_commit(figures.deltas);
+        let deltas = metrics.per_commit(metrics.deltas);
         assert!((deltas - expected).abs() < expected / 2.0, "{deltas}");
-        assert!(figures.per_commit(figures.to_leader.messages) >= 1.0);
-        assert!(figures.leader_ns > 0 && figures.codec_ns > 0);
+        assert!(metrics.per_commit(metrics.to_leader.messages) >= 1.0);
+        assert!(metrics.leader_ns > 0 && metrics.codec_ns > 0);
     }
 }

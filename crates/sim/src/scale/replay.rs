@@ -17,9 +17,9 @@ use plurix_wire::message::{ToLeader, ToStation};
 use super::Clock;
 
 /// Room in a log that is never full.
-const ROOM: u64 = 1 << 40;
+const LOG_SPACE: u64 = 1 << 40;
 /// Inputs measured at a time.
-const PIECE: usize = 2048;
+const CHUNK_LEN: usize = 2048;
 
 /// What a leader takes.
 #[derive(Debug)]
@@ -30,13 +30,13 @@ pub(crate) enum Input {
 }
 
 /// A message from the leader, and to whom.
-type Said = Vec<(ConnectionId, ToStation)>;
+type Outgoing = Vec<(ConnectionId, ToStation)>;
 
 /// A leader that has just begun, of an empty heap.
-fn begin(settings: leader::Settings) -> Leader {
+fn start_leader(settings: leader::Settings) -> Leader {
     let mut leader = Leader::new(settings);
     leader.start(Time(0), Term(1), None);
-    leader.handle(Time(0), leader::Event::Room(ROOM));
+    leader.handle(Time(0), leader::Event::LogSpace(LOG_SPACE));
     leader
 }
 
@@ -52,18 +52,18 @@ fn event(input: &Input) -> leader::Event {
 }
 
 /// The leader takes an event and says everything that it has to say.
-fn take(leader: &mut Leader, now: Time, event: leader::Event, said: &mut Said) {
+fn feed(leader: &mut Leader, now: Time, event: leader::Event, outgoing: &mut Outgoing) {
     leader.handle(now, event);
     while let Some(command) = leader.poll() {
         match command {
-            Command::Append(_) => leader.handle(now, leader::Event::Room(ROOM)),
-            Command::Send(connection, message) => said.push((connection, message)),
+            Command::Append(_) => leader.handle(now, leader::Event::LogSpace(LOG_SPACE)),
+            Command::Send(connection, message) => outgoing.push((connection, message)),
             other => panic!("without faults, the leader does not say {other:?}"),
         }
     }
     while let Some(connection) = leader.flushable(now) {
         let batch = leader.batch(now, connection);
-        said.extend(batch.map(|message| (connection, message)));
+        outgoing.extend(batch.map(|message| (connection, message)));
     }
 }
 
@@ -90,25 +90,28 @@ pub(super) fn replay(
     skip: usize,
     clock: Clock<'_>,
 ) -> Cost {
-    let mut leader = begin(settings);
+    let mut leader = start_leader(settings);
     let (before, measured) = inputs.split_at(skip);
     for (now, input) in before {
-        take(&mut leader, *now, event(input), &mut Vec::new());
+        feed(&mut leader, *now, event(input), &mut Vec::new());
     }
     let mut cost = Cost::default();
-    for piece in measured.chunks(PIECE) {
+    for chunk in measured.chunks(CHUNK_LEN) {
         let begun = clock();
-        let events: Vec<_> = piece
+        let events: Vec<_> = chunk
             .iter()
             .map(|(now, input)| (*now, event(input)))
             .collect();
         let decoded = clock();
-        let mut said = Vec::new();
+        let mut outgoing = Vec::new();
         for (now, event) in events {
-            take(&mut leader, now, event, &mut said);
+            feed(&mut leader, now, event, &mut outgoing);
         }
         let handled = clock();
-        let frames: Vec<Vec<u8>> = said.iter().map(|(_, message)| encode(message)).collect();
+        let frames: Vec<Vec<u8>> = outgoing
+            .iter()
+            .map(|(_, message)| encode(message))
+            .collect();
         let encoded = clock();
         cost.leader += handled.saturating_sub(decoded);
         cost.codec += decoded.saturating_sub(begun) + encoded.saturating_sub(handled);

@@ -1,15 +1,15 @@
 //! Checkpoints of the simulated page server: what it starts from is judged, and they take their time.
 
-use plurix_server::core::Progress;
+use plurix_server::core::CheckpointProgress;
 use plurix_store::simulated::SimulatedDisk;
-use plurix_store::{Base, CheckpointError, Pressure, Store};
+use plurix_store::{CheckpointError, DiskPressure, RecoveryBase, Store};
 use plurix_wire::PAGE_BYTES;
-use plurix_wire::record::Record;
+use plurix_wire::wal_record::Record;
 
-use super::{Process, broken};
+use super::{Process, violation};
+use crate::event_queue::Timer;
 use crate::oracle::{Violation, checkpoints};
-use crate::queue::Due;
-use crate::tally::Mark;
+use crate::stats::CoveragePoint;
 use crate::trace::Lane;
 use crate::world::World;
 
@@ -18,93 +18,98 @@ const STEPS_MAX: u32 = 100_000;
 
 impl World {
     /// Judges the checkpoint that a page server starts from; returns the records up to its cut.
-    pub(super) fn judge_base(
+    pub(super) fn check_recovery_base(
         &mut self,
         store: &Store<SimulatedDisk>,
-        base: &Base,
+        base: &RecoveryBase,
     ) -> Result<Vec<Record>, Violation> {
-        self.learn_repetitions(store);
-        for passed in &base.passed_over {
-            let (id, why) = (passed.checkpoint, &passed.why);
-            self.note(format_args!("{id:?} is passed over: {why}"));
+        self.record_restored_checkpoints(store);
+        for skipped in &base.skipped {
+            let (id, reason) = (skipped.checkpoint, &skipped.reason);
+            self.note(format_args!("{id:?} is passed over: {reason}"));
         }
-        checkpoints::whole(base, self.server.flipped.is_some())?;
+        checkpoints::check_none_skipped(base, self.server.flipped.is_some())?;
         let Some(checkpoint) = &base.checkpoint else {
             return Ok(Vec::new());
         };
         let pages = self.plan.leader.heap_bytes / PAGE_BYTES as u64;
         let stored = store.stored_pages();
-        checkpoints::restored(&self.oracles.model, checkpoint.cut, pages, &stored)?;
-        self.tally.mark(Mark::CheckpointRestored);
-        Ok(self.oracles.durability.before(checkpoint.id))
+        checkpoints::check_contents(&self.oracles.model, checkpoint.stamp, pages, &stored)?;
+        self.stats.cover(CoveragePoint::CheckpointRestored);
+        Ok(self.oracles.durability.records_in_checkpoint(checkpoint.id))
     }
 
     /// Lets the running checkpoint go on: at once to its end, if everybody waits for it.
-    pub(super) fn go_on_with_checkpoint(&mut self) -> Result<(), Violation> {
-        let is_critical = |it: &Process| it.core.store().pressure() == Pressure::Critical;
+    pub(super) fn advance_checkpoint(&mut self) -> Result<(), Violation> {
+        let is_critical = |it: &Process| it.core.store().pressure() == DiskPressure::Critical;
         if self.server.process.as_ref().is_some_and(is_critical) {
-            self.tally.mark(Mark::LogYielded);
+            self.stats.cover(CoveragePoint::LogYielded);
         }
         for _ in 0..STEPS_MAX {
-            let progress = self.drive(|core, now| core.go_on_with_checkpoint(now))?;
-            if self.has_died() {
+            let progress = self.with_core(|core, now| core.advance_checkpoint(now))?;
+            if self.reap_leader() {
                 return Ok(());
             }
             match progress {
-                None | Some(Progress::Rests) => {
-                    self.go_on_later();
+                None | Some(CheckpointProgress::Idle) => {
+                    self.schedule_background_job();
                     return Ok(());
                 }
-                Some(Progress::Waited) => {}
-                Some(Progress::Ended(outcome)) => self.checkpoint_ended(outcome)?,
+                Some(CheckpointProgress::Blocking) => {}
+                Some(CheckpointProgress::Finished(outcome)) => {
+                    self.on_heap_checkpoint_ended(outcome)?
+                }
             }
         }
-        Err(broken("a checkpoint never ends"))
+        Err(violation("a checkpoint never ends"))
     }
 
-    fn checkpoint_ended(
+    fn on_heap_checkpoint_ended(
         &mut self,
         outcome: Result<plurix_store::Checkpoint, CheckpointError>,
     ) -> Result<(), Violation> {
         match outcome {
             Ok(checkpoint) => {
-                let (id, changed, carried) =
-                    (checkpoint.id, checkpoint.changed, checkpoint.carried);
-                self.remark(
+                let (id, changed, relocated) =
+                    (checkpoint.id, checkpoint.changed, checkpoint.compacted);
+                self.note_at(
                     Lane::Leader,
-                    format_args!("has {id} on disk: {changed} pages, {carried} carried"),
+                    format_args!("has {id} on disk: {changed} pages, {relocated} carried"),
                 );
-                self.tally.mark(Mark::CheckpointTaken);
-                if carried > 0 {
-                    self.tally.mark(Mark::PagesCarried);
+                self.stats.cover(CoveragePoint::CheckpointTaken);
+                if relocated > 0 {
+                    self.stats.cover(CoveragePoint::PagesRelocated);
                 }
             }
             Err(error) => {
-                self.remark(Lane::Leader, format_args!("takes no checkpoint: {error}"));
-                checkpoints::failed(&error, self.disk_fails || self.server.flipped.is_some())?;
-                self.tally.mark(Mark::CheckpointFailed);
+                self.note_at(Lane::Leader, format_args!("takes no checkpoint: {error}"));
+                checkpoints::check_failure(
+                    &error,
+                    self.disk_fails || self.server.flipped.is_some(),
+                )?;
+                self.stats.cover(CoveragePoint::CheckpointFailed);
             }
         }
         Ok(())
     }
 
     /// The disk does its next piece of work after a while.
-    fn go_on_later(&mut self) {
+    fn schedule_background_job(&mut self) {
         let Some(process) = &mut self.server.process else {
             return;
         };
         if (process.core.store().is_checkpointing() || process.core.is_busy())
-            && !std::mem::replace(&mut process.job_is_due, true)
+            && !std::mem::replace(&mut process.job_scheduled, true)
         {
-            let span = self.disk.micros(self.plan.disk.job_us.clone());
-            self.schedule_due(self.now + span, Lane::Leader, Due::Job);
+            let span = self.disk_rng.micros(self.plan.disk.job_us.clone());
+            self.schedule_timer(self.now + span, Lane::Leader, Timer::BackgroundJob);
         }
     }
 
     /// The disk has done a piece of work.
-    pub(crate) fn leader_job(&mut self) -> Result<(), Violation> {
+    pub(crate) fn on_background_job(&mut self) -> Result<(), Violation> {
         if let Some(process) = &mut self.server.process {
-            process.job_is_due = false;
+            process.job_scheduled = false;
         }
         self.pump_leader()
     }

@@ -6,12 +6,12 @@
 //!    +---- later -----+-------------+-------------------+
 //! ```
 
+mod batch_checks;
+mod bit_rot;
 mod checkpoint;
-mod decay;
-mod go_back;
-mod log;
 mod recovery;
-mod revealed;
+mod rollback;
+mod wal;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,23 +22,23 @@ use plurix_server::ServerError;
 use plurix_server::core::{Core, Output};
 use plurix_store::simulated::{Granularity, Machine, SimulatedDisk};
 use plurix_store::{BootId, OpenError, Options, Store};
-use plurix_wire::message::recovery_line::LineAnswer;
+use plurix_wire::message::team_checkpoint::TeamCheckpointResponse;
 use plurix_wire::message::{Status, ToLeader, ToStation};
 use plurix_wire::{CheckpointId, ClusterId, PageBytes, PageNumber, frame};
 
 use crate::clock::Clock;
-use crate::nemesis::Pace;
+use crate::event_queue::{Event, Timer};
+use crate::nemesis::Slowdown;
 use crate::network::Side;
-use crate::oracle::durability::Loss;
+use crate::oracle::durability::Termination;
 use crate::oracle::replica::Replica;
-use crate::oracle::{Violation, bounds, demand};
+use crate::oracle::{Violation, demand, memory_bounds};
 use crate::plan::Plan;
-use crate::queue::{Due, Event};
 use crate::scale::Input;
-use crate::tally::Mark;
-use crate::trace::{Kind, Lane};
+use crate::stats::CoveragePoint;
+use crate::trace::{EntryKind, Lane};
 use crate::world::World;
-use recovery::durable;
+use recovery::last_durable_commit;
 
 const ORACLE: &str = "page server";
 /// The only cluster there is.
@@ -48,7 +48,7 @@ const FLUSHES_MAX: u32 = 50_000;
 
 /// How the leader's process ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum ExitCause {
     Kill,
     PowerCut,
     /// It ended by itself: in order, or because its disk failed.
@@ -61,26 +61,26 @@ pub(crate) struct Server {
     options: Options,
     pub(crate) process: Option<Process>,
     /// Counts processes, to tell a dead one's events.
-    pub(crate) life: u64,
+    pub(crate) process_id: u64,
     pub(crate) frozen_until: Time,
-    pub(crate) pace: Pace,
+    pub(crate) slowdown: Slowdown,
     pub(crate) clock: Clock,
     /// The next sync takes so long.
     pub(crate) slow_sync: Option<Span>,
     /// The next process takes the heap back to a checkpoint, which this number chooses.
-    pub(crate) goes_back: Option<u64>,
+    pub(crate) pending_rollback: Option<u64>,
     /// The log goes on with commits whose bytes are lost: the next process takes the heap back to the newest
     /// checkpoint.
-    lacks_bytes: bool,
+    must_roll_back: bool,
     /// The newest checkpoint that repeats an earlier one, as far as is known.
     restored: CheckpointId,
     /// Bits have flipped when the next process starts.
-    pub(crate) decays: bool,
+    pub(crate) pending_bit_rot: bool,
     /// What has flipped in an image or manifest.
-    pub(crate) flipped: Option<decay::Flipped>,
-    loss: Loss,
+    pub(crate) flipped: Option<bit_rot::BitFlip>,
+    last_termination: Termination,
     /// How often the disk had been used when it will let go of its process.
-    doom: Option<u64>,
+    kill_at_step: Option<u64>,
 }
 
 /// The running page server.
@@ -94,9 +94,9 @@ pub(crate) struct Process {
     /// A sync is under way. If it has reached the disk already, that is what the leader will hear of it.
     syncing: Option<Option<leader::Event>>,
     /// A sync in the background will have ended.
-    sync_is_due: bool,
+    sync_scheduled: bool,
     /// The disk will have done a piece of work.
-    job_is_due: bool,
+    job_scheduled: bool,
 }
 
 impl Process {
@@ -114,7 +114,7 @@ impl Process {
         pages: impl Iterator<Item = PageNumber>,
     ) -> Result<(), Violation> {
         match &self.replica {
-            Some(replica) => replica.judge(&self.core, pages),
+            Some(replica) => replica.check(&self.core, pages),
             None => Ok(()),
         }
     }
@@ -126,46 +126,47 @@ impl Server {
         options.segment_bytes = plan.disk.segment_bytes;
         options.commit_bytes_max = plan.disk.commit_bytes_max;
         options.durability = plan.leader.durability;
-        options.checkpoints_kept = plan.disk.checkpoints_kept;
+        options.keep_checkpoints = plan.disk.checkpoints_kept;
         options.compression = plan.disk.compression;
         Self {
             machine: Machine::new(),
             options,
             process: None,
-            life: 0,
+            process_id: 0,
             frozen_until: Time(0),
-            pace: Pace::default(),
+            slowdown: Slowdown::default(),
             clock,
             slow_sync: None,
-            goes_back: None,
-            lacks_bytes: false,
+            pending_rollback: None,
+            must_roll_back: false,
             restored: CheckpointId(0),
-            decays: false,
+            pending_bit_rot: false,
             flipped: None,
-            loss: Loss::Killed { writing: false },
-            doom: None,
+            last_termination: Termination::Killed { writing: false },
+            kill_at_step: None,
         }
     }
 
     /// Ends the process after so many more uses of the disk, be it in the middle of a record.
-    pub(crate) fn die_after(&mut self, steps: u64) {
-        if self.process.is_some() && self.doom.is_none() {
+    pub(crate) fn kill_after(&mut self, steps: u64) {
+        if self.process.is_some() && self.kill_at_step.is_none() {
             self.machine.kill_after(steps);
-            self.doom = Some(self.machine.steps() + steps);
+            self.kill_at_step = Some(self.machine.steps() + steps);
         }
     }
 
-    /// Takes back what [`die_after`](Self::die_after) ordered, if it has not come to pass.
-    pub(crate) fn live_on(&mut self) {
-        if self.doom.is_some() && !self.is_dead() {
-            self.machine.live_on();
-            self.doom = None;
+    /// Takes back what [`kill_after`](Self::kill_after) ordered, if it has not come to pass.
+    pub(crate) fn cancel_kill(&mut self) {
+        if self.kill_at_step.is_some() && !self.is_killed() {
+            self.machine.cancel_kill();
+            self.kill_at_step = None;
         }
     }
 
-    /// Whether the process has used up what [`die_after`](Self::die_after) left it.
-    fn is_dead(&self) -> bool {
-        self.doom.is_some_and(|doom| self.machine.steps() >= doom)
+    /// Whether the process has used up what [`kill_after`](Self::kill_after) left it.
+    fn is_killed(&self) -> bool {
+        self.kill_at_step
+            .is_some_and(|kill_at_step| self.machine.steps() >= kill_at_step)
     }
 
     fn reboot(&mut self) {
@@ -180,8 +181,8 @@ fn boot_id(count: u64) -> BootId {
     BootId(id)
 }
 
-fn broken(what: impl std::fmt::Display) -> Violation {
-    Violation::new(ORACLE, what)
+fn violation(message: impl std::fmt::Display) -> Violation {
+    Violation::new(ORACLE, message)
 }
 
 impl World {
@@ -190,7 +191,7 @@ impl World {
         if self.server.process.is_some() {
             return Ok(());
         }
-        if std::mem::take(&mut self.server.decays) && self.decay()? {
+        if std::mem::take(&mut self.server.pending_bit_rot) && self.inject_bit_rot()? {
             return self.start_leader_later();
         }
         let opened = Store::create_or_open(self.server.machine.disk(), self.server.options.clone());
@@ -198,77 +199,82 @@ impl World {
             Ok(store) => store,
             Err(OpenError::NoSpace { .. }) => return self.start_leader_later(),
             Err(_) if self.disk_fails => return self.start_leader_later(),
-            Err(error) => return Err(broken(error)),
+            Err(error) => return Err(violation(error)),
         };
-        let lacks_bytes = std::mem::take(&mut self.server.lacks_bytes);
-        let goes_back = self.server.goes_back.take();
-        if (lacks_bytes || goes_back.is_some()) && !self.take_back(&mut store, goes_back)? {
+        let must_roll_back = std::mem::take(&mut self.server.must_roll_back);
+        let pending_rollback = self.server.pending_rollback.take();
+        if (must_roll_back || pending_rollback.is_some())
+            && !self.roll_back_store(&mut store, pending_rollback)?
+        {
             return self.start_leader_later();
         }
         let Some((core, replica)) = self.recover(store)? else {
             return self.start_leader_later();
         };
-        self.server.life += 1;
+        self.server.process_id += 1;
         self.server.process = Some(Process {
             core,
             replica,
             blocked: BTreeSet::new(),
             tick_at: None,
             syncing: None,
-            sync_is_due: false,
-            job_is_due: false,
+            sync_scheduled: false,
+            job_scheduled: false,
         });
-        self.lines_restarted()?;
+        self.check_checkpoints_after_restart()?;
         self.pump_leader()
     }
 
     fn start_leader_later(&mut self) -> Result<(), Violation> {
-        self.remark(Lane::Leader, format_args!("cannot start"));
-        self.tally.mark(Mark::LeaderCannotStart);
+        self.note_at(Lane::Leader, format_args!("cannot start"));
+        self.stats.cover(CoveragePoint::LeaderCannotStart);
         self.restart_leader();
         Ok(())
     }
 
     /// Another process is started later.
     fn restart_leader(&mut self) {
-        let span = self.chance.around(self.plan.absence);
+        let span = self.rng.around(self.plan.restart_delay);
         self.queue.push(self.now + span, Event::StartLeader);
     }
 
     /// Ends the leader's process; another one is started later.
-    pub(crate) fn end_leader(&mut self, end: End) {
-        if self.server.process.is_none() && end != End::PowerCut {
+    pub(crate) fn end_leader(&mut self, cause: ExitCause) {
+        if self.server.process.is_none() && cause != ExitCause::PowerCut {
             return;
         }
-        self.tell(Kind::Ended(Lane::Leader), format_args!(": {end:?}"));
-        self.tally.leader_ends += 1;
-        let writing = self.server.doom.is_some();
-        if end == End::PowerCut {
+        self.record(EntryKind::Ended(Lane::Leader), format_args!(": {cause:?}"));
+        self.stats.leader_exits += 1;
+        let writing = self.server.kill_at_step.is_some();
+        if cause == ExitCause::PowerCut {
             let granularity =
-                self.disk
+                self.disk_rng
                     .pick(&[Granularity::Block, Granularity::Word, Granularity::Word]);
-            let percent = self.disk.pick(&[0, 50, 90, 97, 100]);
-            let disk = &mut self.disk;
+            let percent = self.disk_rng.pick(&[0, 50, 90, 97, 100]);
+            let disk = &mut self.disk_rng;
             self.server
                 .machine
                 .power_cut(granularity, |_, _| disk.chance(percent));
-            if self.server.loss != Loss::None || self.server.process.is_some() {
-                self.server.loss = Loss::PowerCut;
+            if self.server.last_termination != Termination::Graceful
+                || self.server.process.is_some()
+            {
+                self.server.last_termination = Termination::PowerCut;
             }
             self.server.reboot();
         } else {
             self.server.machine.kill();
-            self.server.loss = Loss::Killed { writing };
+            self.server.last_termination = Termination::Killed { writing };
         }
-        self.server.doom = None;
-        self.server.life += 1;
+        self.server.kill_at_step = None;
+        self.server.process_id += 1;
         self.server.frozen_until = Time(0);
-        self.server.pace = Pace::default();
+        self.server.slowdown = Slowdown::default();
         if self.server.process.take().is_none() {
             return;
         }
-        let lossy = end == End::PowerCut || (end == End::Kill && self.chance.chance(50));
-        for connection in self.network.open(Side::Server) {
+        let lossy =
+            cause == ExitCause::PowerCut || (cause == ExitCause::Kill && self.rng.chance(50));
+        for connection in self.network.open_connections(Side::Server) {
             self.close(connection, Side::Server, lossy);
         }
         self.restart_leader();
@@ -278,12 +284,12 @@ impl World {
     pub(crate) fn stop_leader(&mut self) -> Result<(), Violation> {
         let connection = ConnectionId(u64::MAX);
         let message = ToLeader::Shutdown;
-        self.tell_leader(leader::Event::Message(connection, message))
+        self.dispatch_to_leader(leader::Event::Message(connection, message))
     }
 
     /// Hands an event to the leader and carries out what it wants.
-    pub(crate) fn tell_leader(&mut self, event: leader::Event) -> Result<(), Violation> {
-        let now = self.server.clock.at(self.now);
+    pub(crate) fn dispatch_to_leader(&mut self, event: leader::Event) -> Result<(), Violation> {
+        let now = self.server.clock.read(self.now);
         if let Some(process) = &mut self.server.process {
             process.core.handle(now, event);
             self.pump_leader()?;
@@ -292,27 +298,27 @@ impl World {
     }
 
     /// A frame has arrived at the leader's end.
-    pub(crate) fn leader_receives(
+    pub(crate) fn on_leader_frame(
         &mut self,
         connection: ConnectionId,
         bytes: &[u8],
     ) -> Result<(), Violation> {
-        let message: ToLeader = frame::decode(bytes).map_err(broken)?;
-        self.note_requester(connection, &message);
-        self.note_offer(connection, &message);
-        self.note_names(&message)?;
+        let message: ToLeader = frame::decode(bytes).map_err(violation)?;
+        self.observe_requester(connection, &message);
+        self.observe_shard_header(connection, &message);
+        self.observe_digests(&message)?;
         if let Some(meter) = &mut self.meter {
-            let now = self.server.clock.at(self.now);
-            meter.took(now, Input::Frame(connection, bytes.to_vec()));
+            let now = self.server.clock.read(self.now);
+            meter.on_leader_input(now, Input::Frame(connection, bytes.to_vec()));
         }
-        self.tell_leader(leader::Event::Message(connection, message))
+        self.dispatch_to_leader(leader::Event::Message(connection, message))
     }
 
     /// The leader's end of a connection can take more.
     pub(crate) fn leader_writable(&mut self, connection: ConnectionId) -> Result<(), Violation> {
-        let room = self.network.has_room(connection);
+        let has_capacity = self.network.has_capacity(connection);
         if let Some(process) = &mut self.server.process
-            && room
+            && has_capacity
             && process.blocked.remove(&connection)
         {
             process.core.writable(connection);
@@ -321,8 +327,8 @@ impl World {
         Ok(())
     }
 
-    pub(crate) fn leader_tick(&mut self) -> Result<(), Violation> {
-        let now = self.server.clock.at(self.now);
+    pub(crate) fn tick_leader(&mut self) -> Result<(), Violation> {
+        let now = self.server.clock.read(self.now);
         let Some(process) = &mut self.server.process else {
             return Ok(());
         };
@@ -331,128 +337,142 @@ impl World {
         }
         process.tick_at = None;
         if let Some(meter) = &mut self.meter {
-            meter.took(now, Input::Tick);
+            meter.on_leader_input(now, Input::Tick);
         }
         process.core.handle(now, leader::Event::Tick);
-        bounds::leader(process.leader(), &self.plan)?;
+        memory_bounds::check_leader(process.leader(), &self.plan)?;
         self.pump_leader()
     }
 
     /// The page server does what is due by now.
-    pub(crate) fn leader_ticks_now(&mut self) -> Result<(), Violation> {
+    pub(crate) fn tick_leader_now(&mut self) -> Result<(), Violation> {
         if let Some(process) = &mut self.server.process {
             process.tick_at = None;
         }
-        self.leader_tick()
+        self.tick_leader()
     }
 
     /// One turn of the page server: what its leader wants, then what can be sent, and then what nobody waits
     /// for.
     pub(crate) fn pump_leader(&mut self) -> Result<(), Violation> {
-        self.carry_out()?;
-        self.flush()?;
-        self.drive(|core, now| {
+        self.drain_outputs()?;
+        self.flush_batches()?;
+        self.with_core(|core, now| {
             core.maintain(now);
             core.preload();
             Ok(())
         })?;
-        if self.has_died() {
+        if self.reap_leader() {
             return Ok(());
         }
-        self.go_on_with_checkpoint()?;
-        self.sync_later()?;
-        self.schedule();
+        self.advance_checkpoint()?;
+        self.begin_sync()?;
+        self.schedule_leader_timers();
         Ok(())
     }
 
     /// Has the page server do something, and ends it if it cannot go on then.
-    fn drive<T>(
+    fn with_core<T>(
         &mut self,
-        act: impl FnOnce(&mut Core<SimulatedDisk>, Time) -> Result<T, ServerError>,
+        action: impl FnOnce(&mut Core<SimulatedDisk>, Time) -> Result<T, ServerError>,
     ) -> Result<Option<T>, Violation> {
-        let now = self.server.clock.at(self.now);
+        let now = self.server.clock.read(self.now);
         let Some(process) = &mut self.server.process else {
             return Ok(None);
         };
-        let done = act(&mut process.core, now);
-        let synced = durable(&process.core, self.plan.keeps());
-        self.oracles.durability.synced(synced);
+        let done = action(&mut process.core, now);
+        let synced = last_durable_commit(&process.core, self.plan.is_invalidate_mode());
+        self.oracles.durability.on_sync(synced);
         match done {
             Ok(done) => Ok(Some(done)),
-            Err(_) if self.has_died() => Ok(None),
+            Err(_) if self.reap_leader() => Ok(None),
             Err(error) => self.fail_leader(error).map(|()| None),
         }
     }
 
     /// Whether the page server has ended, be it just now in the middle of what it did.
-    fn has_died(&mut self) -> bool {
-        if self.server.is_dead() {
-            self.end_leader(End::Kill);
+    fn reap_leader(&mut self) -> bool {
+        if self.server.is_killed() {
+            self.end_leader(ExitCause::Kill);
         }
         self.server.process.is_none()
     }
 
     /// When the page server goes on by itself.
-    fn schedule(&mut self) {
+    fn schedule_leader_timers(&mut self) {
         let Some(process) = &mut self.server.process else {
             return;
         };
-        let next = self.server.clock.when(process.core.leader().next_timeout());
+        let next = self
+            .server
+            .clock
+            .virtual_time_of(process.core.leader().next_timeout());
         let due = next.max(self.now);
-        let syncs =
-            process.core.store().is_syncing() && !std::mem::replace(&mut process.sync_is_due, true);
+        let syncs = process.core.store().is_syncing()
+            && !std::mem::replace(&mut process.sync_scheduled, true);
         if process.tick_at.is_none_or(|tick| due < tick) {
             process.tick_at = Some(due);
-            self.schedule_due(due, Lane::Leader, Due::Tick);
+            self.schedule_timer(due, Lane::Leader, Timer::Tick);
         }
         if syncs {
             let slow = self.server.slow_sync.take();
-            let span = slow.unwrap_or_else(|| self.disk.micros(self.plan.disk.sync_us.clone()));
-            self.schedule_due(self.now + span, Lane::Leader, Due::SyncedAside);
+            let span = slow.unwrap_or_else(|| self.disk_rng.micros(self.plan.disk.sync_us.clone()));
+            self.schedule_timer(self.now + span, Lane::Leader, Timer::BackgroundSynced);
         }
     }
 
     /// What the page server says of itself, if there is one.
     pub(crate) fn status(&self) -> Option<Status> {
-        let now = self.server.clock.at(self.now);
+        let now = self.server.clock.read(self.now);
         let process = self.server.process.as_ref();
         process.map(|process| process.core.status(now))
     }
 
     /// Carries out the leader's commands.
-    fn carry_out(&mut self) -> Result<(), Violation> {
-        while let Some(output) = self.drive(Core::poll)?.flatten() {
-            self.take(output)?;
-            if self.has_died() {
+    fn drain_outputs(&mut self) -> Result<(), Violation> {
+        while let Some(output) = self.with_core(Core::poll)?.flatten() {
+            self.handle_output(output)?;
+            if self.reap_leader() {
                 break;
             }
         }
         Ok(())
     }
 
-    fn take(&mut self, output: Output) -> Result<(), Violation> {
+    fn handle_output(&mut self, output: Output) -> Result<(), Violation> {
         match output {
-            Output::Appended(record) => return self.appended(&record),
-            Output::CheckpointBegun { id, cut } => {
-                self.oracles.durability.cut(id);
-                self.remark(Lane::Leader, format_args!("begins {id} at {}", cut.number));
+            Output::Appended(record) => return self.on_wal_append(&record),
+            Output::CheckpointStarted {
+                id,
+                stamp: position,
+            } => {
+                self.oracles.durability.on_checkpoint_begin(id);
+                self.note_at(
+                    Lane::Leader,
+                    format_args!("begins {id} at {}", position.number),
+                );
             }
             Output::Send {
                 connection,
                 message,
-            } => return self.say(connection, &message),
+            } => return self.send_reply(connection, &message),
             Output::SendStatus { connection } => {
                 let status = self.status().unwrap_or_default();
-                return self.say(connection, &ToStation::Status(Box::new(status)));
+                return self.send_reply(connection, &ToStation::Status(Box::new(status)));
             }
             Output::Close { connection } => self.close(connection, Side::Server, false),
-            Output::Shutdown { .. } => return self.end_in_order(),
-            Output::GoBack => {
-                self.tally.mark(Mark::LostWithOthers);
-                self.end_leader(End::Exit);
+            Output::Shutdown { .. } => return self.shut_down_leader(),
+            Output::RollBack => {
+                self.stats.cover(CoveragePoint::ObservedCommitsLost);
+                self.end_leader(ExitCause::Exit);
             }
-            Output::Undone { life, first } => self.undone(life, first),
-            Output::SendServer { .. } | Output::Leads(_) | Output::Restart | Output::Copy(_) => {
+            Output::CommitsDiscarded { incarnation, first } => {
+                self.on_commits_lost(incarnation, first)
+            }
+            Output::SendServer { .. }
+            | Output::BecameLeader(_)
+            | Output::Restart
+            | Output::FetchSnapshot(_) => {
                 unreachable!("there are no other page servers here")
             }
         }
@@ -460,41 +480,45 @@ impl World {
     }
 
     /// Sends what is no batch.
-    fn say(&mut self, connection: ConnectionId, message: &ToStation) -> Result<(), Violation> {
-        if let ToStation::RecoveryLine(answer) = message {
-            self.check_answer(connection, answer)?;
+    fn send_reply(
+        &mut self,
+        connection: ConnectionId,
+        message: &ToStation,
+    ) -> Result<(), Violation> {
+        if let ToStation::TeamCheckpoint(response) = message {
+            self.check_fencing(connection, response)?;
         }
         match message {
             ToStation::Welcome(welcome) => {
                 let (durability, model) = (&self.oracles.durability, &self.oracles.model);
-                durability.revealed(model, self.plan.leader.durability, welcome.through)?;
+                durability.check_visible(model, self.plan.leader.durability, welcome.through)?;
             }
             ToStation::Checkpointed(Ok(newest)) => {
-                let asked_at = self.strangers.asked_at(connection);
+                let requested_at = self.rogue_clients.checkpoint_requested_at(connection);
                 demand!(
-                    asked_at.is_none_or(|number| number.0 <= newest.commit),
-                    "who asked for a checkpoint at {asked_at:?} was told of one of {}",
+                    requested_at.is_none_or(|number| number.0 <= newest.commit),
+                    "who asked for a checkpoint at {requested_at:?} was told of one of {}",
                     newest.commit
                 );
             }
-            ToStation::RecoveryLine(LineAnswer::Taken(number)) => {
-                self.line_taken(connection, *number)?;
+            ToStation::TeamCheckpoint(TeamCheckpointResponse::Committed(number)) => {
+                self.on_team_checkpoint_committed(connection, *number)?;
             }
             _ => {}
         }
-        self.strangers.told(connection, message);
+        self.rogue_clients.on_reply(connection, message);
         self.send(connection, Side::Client, message);
         Ok(())
     }
 
     /// The page server takes a last checkpoint, marks its log, and ends.
-    fn end_in_order(&mut self) -> Result<(), Violation> {
-        let now = self.server.clock.at(self.now);
+    fn shut_down_leader(&mut self) -> Result<(), Violation> {
+        let now = self.server.clock.read(self.now);
         while let Some(process) = &mut self.server.process
-            && process.core.has_checkpoint_before_end(now)
+            && process.core.poll_final_checkpoint(now)
         {
-            self.carry_out()?;
-            self.go_on_with_checkpoint()?;
+            self.drain_outputs()?;
+            self.advance_checkpoint()?;
         }
         let Some(process) = self.server.process.take() else {
             return Ok(());
@@ -502,48 +526,48 @@ impl World {
         let closed = process.core.close(now);
         let clean = if closed.is_ok() { "" } else { ", not" };
         let text = format_args!("{clean} in order");
-        self.tell(Kind::Ended(Lane::Leader), text);
-        for connection in self.network.open(Side::Server) {
+        self.record(EntryKind::Ended(Lane::Leader), text);
+        for connection in self.network.open_connections(Side::Server) {
             self.close(connection, Side::Server, false);
         }
-        self.server.life += 1;
+        self.server.process_id += 1;
         self.server.machine.kill();
-        self.server.loss = match closed {
-            Ok(()) if self.server.doom.is_none() => Loss::None,
-            _ => Loss::Killed { writing: true },
+        self.server.last_termination = match closed {
+            Ok(()) if self.server.kill_at_step.is_none() => Termination::Graceful,
+            _ => Termination::Killed { writing: true },
         };
-        self.server.doom = None;
+        self.server.kill_at_step = None;
         self.restart_leader();
         Ok(())
     }
 
     /// Sends batches as far as the windows of the connections reach.
-    fn flush(&mut self) -> Result<(), Violation> {
-        let now = self.server.clock.at(self.now);
+    fn flush_batches(&mut self) -> Result<(), Violation> {
+        let now = self.server.clock.read(self.now);
         for _ in 0..FLUSHES_MAX {
             let Some(process) = &mut self.server.process else {
                 return Ok(());
             };
-            let (network, tally, blocked) = (&self.network, &mut self.tally, &mut process.blocked);
+            let (network, stats, blocked) = (&self.network, &mut self.stats, &mut process.blocked);
             let batch = process.core.batch(now, |connection| {
-                let has_room = network.has_room(connection);
-                if !has_room {
+                let has_capacity = network.has_capacity(connection);
+                if !has_capacity {
                     blocked.insert(connection);
-                    tally.mark(Mark::WindowFull);
+                    stats.cover(CoveragePoint::WindowFull);
                 }
-                has_room
+                has_capacity
             });
             let Some((connection, message)) = batch else {
                 return Ok(());
             };
-            self.reveal(&message)?;
+            self.check_batch(&message)?;
             if let Some(meter) = &mut self.meter {
-                meter.told(&message);
+                meter.on_message_to_station(&message);
             }
-            if !self.loses_answer(connection, &message) {
+            if !self.drop_commit_reply(connection, &message) {
                 self.send(connection, Side::Client, &message);
             }
         }
-        Err(broken("the leader has ever more to send at one moment"))
+        Err(violation("the leader has ever more to send at one moment"))
     }
 }

@@ -8,12 +8,12 @@ use plurix_store::simulated::SimulatedDisk;
 use plurix_store::{ReplayError, Store};
 use plurix_wire::CommitNumber;
 
-use super::broken;
+use super::violation;
 use crate::oracle::Violation;
-use crate::oracle::durability::Loss;
+use crate::oracle::durability::Termination;
 use crate::oracle::replica::Replica;
-use crate::tally::Mark;
-use crate::trace::{Kind, Lane};
+use crate::stats::CoveragePoint;
+use crate::trace::{EntryKind, Lane};
 use crate::world::World;
 
 /// What a page server begins with: itself, and who reads its log alone.
@@ -27,18 +27,18 @@ impl World {
         mut store: Store<SimulatedDisk>,
     ) -> Result<Option<Recovered>, Violation> {
         let base = store.base().clone();
-        let mut records = self.judge_base(&store, &base)?;
+        let mut records = self.check_recovery_base(&store, &base)?;
         let settings = self.plan.leader.clone();
-        let keeps = self.plan.keeps();
-        let replica = (!keeps).then(|| Replica::new(settings.clone(), &mut store));
+        let is_invalidate_mode = self.plan.is_invalidate_mode();
+        let replica = (!is_invalidate_mode).then(|| Replica::new(settings.clone(), &mut store));
         let mut replica = replica.flatten();
         let covered = records.len();
-        let core = Core::open(store, settings, self.plan.disk.pages_a_turn);
-        let mut core = core.map_err(broken)?;
+        let core = Core::open(store, settings, self.plan.disk.pages_per_iteration);
+        let mut core = core.map_err(violation)?;
         let recovered = match core.replay(|record| records.push(record.clone())) {
             Ok(recovered) => recovered,
-            Err(ServerError::Replay(ReplayError::Kept { .. })) if keeps => {
-                self.server.lacks_bytes = true;
+            Err(ServerError::Replay(ReplayError::RetainedCommit { .. })) if is_invalidate_mode => {
+                self.server.must_roll_back = true;
                 return Ok(None);
             }
             Err(ServerError::Replay(ReplayError::Io(failure)))
@@ -48,43 +48,50 @@ impl World {
             }
             Err(_) if self.disk_fails => return Ok(None),
             Err(ServerError::Unreadable(_)) if self.server.flipped.is_some() => {
-                self.tally.mark(Mark::ImageCondemned);
+                self.stats.cover(CoveragePoint::CheckpointFileDamaged);
                 return Ok(None);
             }
             Err(_) if self.restore_file() => return Ok(None),
-            Err(error) => return Err(broken(error)),
+            Err(error) => return Err(violation(error)),
         };
         let mode = self.plan.leader.durability;
         let generation = recovered.new_generation;
-        self.note_way_back(base.checkpoint.as_ref(), generation)?;
+        self.record_rollback(base.checkpoint.as_ref(), generation)?;
         self.oracles
-            .recovered(mode, self.server.loss, &records, generation)?;
+            .on_recovery(mode, self.server.last_termination, &records, generation)?;
         // From here on the log is what it is; it ends in order until a term is begun.
-        if self.server.loss != Loss::None {
-            self.server.loss = Loss::Killed { writing: false };
+        if self.server.last_termination != Termination::Graceful {
+            self.server.last_termination = Termination::Killed { writing: false };
         }
-        let Ok(term) = core.lead(self.server.clock.at(self.now)) else {
+        let Ok(term) = core.start_term(self.server.clock.read(self.now)) else {
             return Ok(None);
         };
-        self.server.loss = Loss::Killed { writing: false };
-        self.oracles.numbering.began(term)?;
-        self.oracles.durability.synced(durable(&core, keeps));
+        self.server.last_termination = Termination::Killed { writing: false };
+        self.oracles.numbering.on_term_begin(term)?;
+        self.oracles
+            .durability
+            .on_sync(last_durable_commit(&core, is_invalidate_mode));
         if self.plan.disk.preloads {
-            core.begin_preloading();
+            core.start_preloading();
         }
         if let Some(replica) = &mut replica {
-            let behind = &records[covered..];
-            behind.iter().for_each(|record| replica.appended(record));
+            let after_checkpoint = &records[covered..];
+            after_checkpoint
+                .iter()
+                .for_each(|record| replica.on_append(record));
         }
         if recovered.torn.is_some() {
-            self.tally.mark(Mark::TornLog);
+            self.stats.cover(CoveragePoint::TornLog);
         }
         if generation.is_some() {
-            self.tally.mark(Mark::GenerationRaised);
+            self.stats.cover(CoveragePoint::GenerationRaised);
         }
-        let (number, torn) = (core.leader().number(), recovered.torn.map(|torn| torn.at));
-        self.tell(
-            Kind::Started(Lane::Leader),
+        let (number, torn) = (
+            core.leader().last_commit(),
+            recovered.torn.map(|torn| torn.offset),
+        );
+        self.record(
+            EntryKind::Started(Lane::Leader),
             format_args!(
                 ": {term} at {number} of {generation:?}, {} records, torn {torn:?}",
                 recovered.records
@@ -94,11 +101,14 @@ impl World {
     }
 }
 
-/// Through which commit nothing can be lost. The log is of no use where it `keeps` no bytes.
-pub(super) fn durable(core: &Core<SimulatedDisk>, keeps: bool) -> CommitNumber {
+/// Through which commit nothing can be lost. The log is of no use where it `is_invalidate_mode` no bytes.
+pub(super) fn last_durable_commit(
+    core: &Core<SimulatedDisk>,
+    is_invalidate_mode: bool,
+) -> CommitNumber {
     let newest = core.store().checkpoints().last();
-    match keeps {
-        true => newest.map_or(CommitNumber(0), |newest| newest.cut.number),
+    match is_invalidate_mode {
+        true => newest.map_or(CommitNumber(0), |newest| newest.stamp.number),
         false => core.store().synced(),
     }
 }

@@ -16,15 +16,15 @@ use plurix_protocol::team::liveness::{
 };
 use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_wire::message::peer::ToPeer;
-use plurix_wire::message::recovery_line::{LineAnswer, LineRequest};
-use plurix_wire::message::{Life, ToLeader};
+use plurix_wire::message::team_checkpoint::{TeamCheckpointRequest, TeamCheckpointResponse};
+use plurix_wire::message::{IncarnationTag, ToLeader};
 use plurix_wire::{Generation, Rank};
 
-use super::lines::TEAM;
-use crate::network::{Parties, Side};
+use super::checkpoints::TEAM;
+use crate::event_queue::{Event, Timer};
+use crate::network::{Endpoints, Side};
 use crate::oracle::Violation;
-use crate::queue::{Due, Event};
-use crate::tally::Mark;
+use crate::stats::CoveragePoint;
 use crate::trace::Lane;
 use crate::world::World;
 
@@ -32,9 +32,9 @@ const TICKS_PER_TIMEOUT: u64 = 8;
 
 /// One station's failure detection, for one formation of the team.
 #[derive(Debug)]
-pub(super) struct Watch {
+pub(super) struct Detection {
     /// The incarnation with which the station entered the team. Its session may have a newer one.
-    pub(super) life: Life,
+    pub(super) tag: IncarnationTag,
     detector: FailureDetector,
     monitor: Option<ConnectionMonitor>,
     /// When the first station of this team was found removed. Only the oracle uses this.
@@ -47,17 +47,17 @@ impl World {
         self.plan.team.silent.is_some()
     }
 
-    fn watch(&mut self, station: usize) -> Option<&mut Watch> {
-        self.team.life.stations[station].watch.as_mut()
+    fn detection(&mut self, station: usize) -> Option<&mut Detection> {
+        self.team.epoch.stations[station].detection.as_mut()
     }
 
     /// Whether a station has left the current team, or died.
     pub(super) fn has_left_team(&self, station: usize) -> bool {
-        self.team.life.stations[station].has_left
+        self.team.epoch.stations[station].has_left
     }
 
     fn clock_of(&self, station: usize) -> Time {
-        self.members[station].clock.at(self.now)
+        self.members[station].clock.read(self.now)
     }
 
     fn cluster_view(&self, station: usize) -> ClusterView {
@@ -87,18 +87,18 @@ impl World {
             return;
         };
         let timeout = plan.failure_timeout;
-        let lives: Vec<Life> = (0..self.members.len())
-            .map(|it| self.session_life(it))
+        let tags: Vec<IncarnationTag> = (0..self.members.len())
+            .map(|it| self.session_tag(it))
             .collect();
-        let participant = |(host, life): (u16, &Life)| Participant {
-            incarnation: life.incarnation,
+        let participant = |(host, tag): (u16, &IncarnationTag)| Participant {
+            incarnation: tag.incarnation,
             host,
         };
-        let participants: Vec<_> = (0..).zip(&lives).map(participant).collect();
-        for (station, life) in lives.into_iter().enumerate() {
+        let participants: Vec<_> = (0..).zip(&tags).map(participant).collect();
+        for (station, tag) in tags.into_iter().enumerate() {
             let (now, rank) = (self.clock_of(station), Rank(station as u16));
-            self.team.life.stations[station].watch = Some(Watch {
-                life,
+            self.team.epoch.stations[station].detection = Some(Detection {
+                tag,
                 detector: FailureDetector::new(now, timeout, rank, &participants),
                 monitor: None,
                 removal: None,
@@ -109,9 +109,9 @@ impl World {
     }
 
     fn schedule_watch(&mut self, station: usize) {
-        let period = Span(self.plan.leader.silence_max.0 / TICKS_PER_TIMEOUT);
-        let due = Due::Watch(self.team.life.number);
-        self.schedule_due(self.now + period, Lane::Station(station), due);
+        let period = Span(self.plan.leader.failure_timeout.0 / TICKS_PER_TIMEOUT);
+        let due = Timer::FailureDetector(self.team.epoch.number);
+        self.schedule_timer(self.now + period, Lane::Station(station), due);
     }
 
     fn schedule_silent_fault(&mut self) {
@@ -122,37 +122,40 @@ impl World {
             .as_ref()
             .and_then(|it| it.faults.last());
         if let Some((delay, _)) = next {
-            let event = Event::SilentFault(self.team.life.number);
+            let event = Event::SilentFault(self.team.epoch.number);
             self.queue.push(self.now + *delay, event);
         }
     }
 
     /// Injects the next planned fault, unless the team it was scheduled for has ended.
-    pub(crate) fn next_silent_fault(&mut self, team: u64) -> Result<(), Violation> {
+    pub(crate) fn next_silent_fault(&mut self, epoch: u64) -> Result<(), Violation> {
         let plan = self.plan.team.silent.as_mut();
-        let plan = plan.filter(|_| team == self.team.life.number);
+        let plan = plan.filter(|_| epoch == self.team.epoch.number);
         let Some((_, fault)) = plan.and_then(|it| it.faults.pop()) else {
             return Ok(());
         };
         self.schedule_silent_fault();
-        self.fault(fault)
+        self.on_fault_due(fault)
     }
 
     /// A station's periodic tick.
-    pub(crate) fn tick_detectors(&mut self, team: u64, station: usize) -> Result<(), Violation> {
-        if team != self.team.life.number || self.has_left_team(station) {
+    pub(crate) fn tick_detectors(&mut self, epoch: u64, station: usize) -> Result<(), Violation> {
+        if epoch != self.team.epoch.number || self.has_left_team(station) {
             return Ok(());
         }
         self.check_liveness(station)?;
         let (now, view) = (self.clock_of(station), self.cluster_view(station));
-        let Some(watch) = self.watch(station) else {
+        let Some(detection) = self.detection(station) else {
             return Ok(());
         };
-        let action = watch.monitor.as_mut().and_then(|it| it.tick(now, &view));
-        if let Some(verdict) = watch.detector.tick(now, &view) {
+        let action = detection
+            .monitor
+            .as_mut()
+            .and_then(|it| it.tick(now, &view));
+        if let Some(verdict) = detection.detector.tick(now, &view) {
             return self.act_on_verdict(station, verdict);
         }
-        while let Some(action) = self.watch(station).and_then(|it| it.detector.poll()) {
+        while let Some(action) = self.detection(station).and_then(|it| it.detector.poll()) {
             match action {
                 PeerAction::Heartbeat(to) => {
                     self.send_to_peer([station, to.0.into()], &ToPeer::Heartbeat);
@@ -160,15 +163,19 @@ impl World {
                 PeerAction::Probe(to) => self.probe(station, to),
             }
         }
-        match (action, self.team.life.stations[station].keeping.connection) {
+        match (
+            action,
+            self.team.epoch.stations[station].checkpointing.connection,
+        ) {
             (Some(ConnectionAction::Ping), Some(connection)) => {
-                let ping = self.of_lines(station, LineRequest::Ping);
+                let ping = self.team_checkpoint_request(station, TeamCheckpointRequest::Ping);
                 self.send(connection, Side::Server, &ping);
             }
             (Some(ConnectionAction::Reconnect), Some(connection)) => {
-                self.tally.mark(Mark::CheckpointConnectionReplaced);
+                self.stats
+                    .cover(CoveragePoint::CheckpointConnectionReplaced);
                 self.close(connection, Side::Client, true);
-                self.keeper_closed(connection, station);
+                self.on_checkpoint_connection_closed(connection, station);
             }
             _ => {}
         }
@@ -180,99 +187,103 @@ impl World {
     fn probe(&mut self, station: usize, rank: Rank) {
         let peer = usize::from(rank.0);
         let is_partitioned = self.network.partitioned_until([station, peer]) > Some(self.now);
-        let is_reachable = !is_partitioned && !self.team.life.stations[peer].has_died;
-        if let Some(watch) = self.watch(station) {
-            watch.detector.probed(rank, is_reachable);
+        let is_reachable = !is_partitioned && !self.team.epoch.stations[peer].has_crashed;
+        if let Some(detection) = self.detection(station) {
+            detection.detector.probed(rank, is_reachable);
         }
     }
 
     fn act_on_verdict(&mut self, station: usize, verdict: Verdict) -> Result<(), Violation> {
-        self.tally.mark(match verdict {
-            Verdict::PeerFailed(_) => Mark::PeerDeclaredFailed,
-            Verdict::Fenced => Mark::StationFenced,
-            Verdict::LinkStalled(_) => Mark::LinkStalled,
-            Verdict::Excluded(_) => Mark::StationExcluded,
+        self.stats.cover(match verdict {
+            Verdict::PeerFailed(_) => CoveragePoint::PeerDeclaredFailed,
+            Verdict::Fenced => CoveragePoint::StationFenced,
+            Verdict::LinkStalled(_) => CoveragePoint::LinkStalled,
+            Verdict::Excluded(_) => CoveragePoint::StationExcluded,
         });
         self.leave_team(station, &format!("{verdict:?}"))?;
         if let Verdict::Excluded(rank) = verdict {
-            let has_crashed = self.team.life.stations[usize::from(rank.0)].has_died;
-            let was_partitioned = !has_crashed || self.team.life.was_partitioned;
+            let has_crashed = self.team.epoch.stations[usize::from(rank.0)].has_crashed;
+            let was_partitioned = !has_crashed || self.team.epoch.was_partitioned;
             self.team
                 .liveness
                 .station_is_excluded(station, was_partitioned)?;
             self.team.liveness.failure(self.now);
             self.network.move_host(station);
-            self.leave_member(station)?;
+            self.stop_member(station)?;
         }
         Ok(())
     }
 
     /// A station gives the team up because of something that it has observed.
-    pub(crate) fn leave_team(&mut self, station: usize, why: &str) -> Result<(), Violation> {
-        if self.team.life.has_ended || self.has_left_team(station) {
+    pub(crate) fn leave_team(&mut self, station: usize, reason: &str) -> Result<(), Violation> {
+        if self.team.epoch.has_ended || self.has_left_team(station) {
             return Ok(());
         }
         let lane = Lane::Station(station);
-        self.remark(lane, format_args!("leaves the team: {why}"));
+        self.note_at(lane, format_args!("leaves the team: {reason}"));
         // A session may outlive a power cut of the page server. Its team learns of the new
         // generation only with its next checkpoint request, however late that is.
-        let generation = self.watch(station).map(|watch| watch.life.generation);
+        let generation = self
+            .detection(station)
+            .map(|detection| detection.tag.generation);
         let is_outdated = generation != self.status().map(|it| Generation(it.generation));
         if is_outdated || self.network.has_permanent_partition() {
             self.team.liveness.failure(self.now);
         }
-        if self.chaos {
-            self.team.liveness.station_leaves(self.now, station, why)?;
+        if self.faults_enabled {
+            self.team
+                .liveness
+                .station_leaves(self.now, station, reason)?;
         }
         self.disconnect_from_team(station);
         Ok(())
     }
 
     /// A station's process has ended. Without silent faults, the whole team knows immediately.
-    pub(crate) fn station_died(&mut self, station: usize) {
+    pub(crate) fn on_station_crashed(&mut self, station: usize) {
         if !self.has_silent_faults() {
             return self.end_team();
         }
-        if !self.team.life.has_ended {
-            self.team.life.stations[station].has_died = true;
+        if !self.team.epoch.has_ended {
+            self.team.epoch.stations[station].has_crashed = true;
             self.disconnect_from_team(station);
         }
     }
 
     fn disconnect_from_team(&mut self, station: usize) {
-        let life = &mut self.team.life;
-        if std::mem::replace(&mut life.stations[station].has_left, true) {
+        let epoch = &mut self.team.epoch;
+        if std::mem::replace(&mut epoch.stations[station].has_left, true) {
             return;
         }
-        let links = life.connections.iter().filter_map(|(pair, connection)| {
+        let links = epoch.connections.iter().filter_map(|(pair, connection)| {
             let side = [Side::Server, Side::Client][pair.iter().position(|it| *it == station)?];
             Some((*connection, side))
         });
         let mut open: Vec<_> = links.collect();
-        let checkpoints = life.stations[station].keeping.connection.take();
-        open.extend(checkpoints.map(|connection| (connection, Side::Client)));
+        let checkpoint_connection = epoch.stations[station].checkpointing.connection.take();
+        open.extend(checkpoint_connection.map(|connection| (connection, Side::Client)));
         for (connection, side) in open {
             self.close(connection, side, false);
         }
-        if self.team.life.stations.iter().all(|it| it.has_left) {
+        if self.team.epoch.stations.iter().all(|it| it.has_left) {
             self.end_team();
         }
     }
 
     /// Breaks one link of the team. Both ends see it closed.
-    pub(super) fn cut_team_link(&mut self) {
-        let links: Vec<_> = self.team.life.connections.values().copied().collect();
+    pub(super) fn break_team_link(&mut self) {
+        let links: Vec<_> = self.team.epoch.connections.values().copied().collect();
         if !links.is_empty() {
-            let link = self.chance.pick(&links);
-            self.cut(link);
+            let link = self.rng.pick(&links);
+            self.break_connection(link);
         }
     }
 
     /// Bytes from a peer have arrived.
-    pub(super) fn heard_peer(&mut self, from: usize, to: usize) {
+    pub(super) fn record_peer_traffic(&mut self, from: usize, to: usize) {
         let now = self.clock_of(to);
-        if let Some(watch) = self.watch(to) {
-            watch.detector.heard(now, Rank(from as u16));
+        if let Some(detection) = self.detection(to) {
+            detection.detector.on_received(now, Rank(from as u16));
         }
     }
 
@@ -282,81 +293,81 @@ impl World {
             return;
         }
         let (now, term) = (self.clock_of(station), self.cluster_view(station).term);
-        let timeout = self.plan.leader.silence_max;
-        if let Some(watch) = self.watch(station) {
-            watch.monitor = is_open.then(|| ConnectionMonitor::new(now, timeout, term));
+        let timeout = self.plan.leader.failure_timeout;
+        if let Some(detection) = self.detection(station) {
+            detection.monitor = is_open.then(|| ConnectionMonitor::new(now, timeout, term));
         }
     }
 
     /// Bytes have arrived on the checkpoint client's connection.
-    pub(super) fn heard_page_server(&mut self, station: usize) {
+    pub(super) fn record_server_traffic(&mut self, station: usize) {
         let now = self.clock_of(station);
-        if let Some(monitor) = self.watch(station).and_then(|it| it.monitor.as_mut()) {
+        if let Some(monitor) = self.detection(station).and_then(|it| it.monitor.as_mut()) {
             monitor.progressed(now);
         }
     }
 
     /// Whether the leader counts this incarnation as a member; `None` while there is no leader.
-    fn is_member(&self, life: Life) -> Option<bool> {
+    fn is_member(&self, tag: IncarnationTag) -> Option<bool> {
         let status = self.status()?;
         let mut stations = status.stations.iter();
-        Some(stations.any(|it| it.incarnation == life.incarnation.0))
+        Some(stations.any(|it| it.incarnation == tag.incarnation.0))
     }
 
     /// If the cluster has removed a station that is paused or isolated, a spare host takes over.
     /// The old host returns at `until` and, unaware of that, asks to form the team again.
     pub(crate) fn replace_station(&mut self, station: usize, until: Time) {
-        let life = self.session_life(station);
-        if self.chaos && self.is_member(life) == Some(false) {
+        let tag = self.session_tag(station);
+        if self.faults_enabled && self.is_member(tag) == Some(false) {
             self.crash_host(station);
             self.team.liveness.failure(self.now);
-            self.queue.push(until, Event::Zombie(station, life));
+            self.queue.push(until, Event::Zombie(station, tag));
         }
     }
 
     /// A removed station returns. If the page server obeyed it, it would refuse all further
     /// checkpoints of the real team.
-    pub(crate) fn zombie_returns(&mut self, station: usize, life: Life) {
-        if self.is_member(life) == Some(false) {
-            let connection = self.network.connect(Parties::Lines(station));
-            let request = ToLeader::RecoveryLine(life, LineRequest::Ask(TEAM));
+    pub(crate) fn zombie_returns(&mut self, station: usize, tag: IncarnationTag) {
+        if self.is_member(tag) == Some(false) {
+            let connection = self.network.connect(Endpoints::TeamCheckpoint(station));
+            let request = ToLeader::TeamCheckpoint(tag, TeamCheckpointRequest::GetLatest(TEAM));
             self.send(connection, Side::Server, &request);
         }
     }
 
     /// Shows a message that reaches the page server to the fencing oracle.
-    pub(crate) fn note_requester(&mut self, connection: ConnectionId, message: &ToLeader) {
-        if let (ToLeader::RecoveryLine(life, _), true) = (message, self.has_silent_faults()) {
+    pub(crate) fn observe_requester(&mut self, connection: ConnectionId, message: &ToLeader) {
+        if let (ToLeader::TeamCheckpoint(tag, _), true) = (message, self.has_silent_faults()) {
             let mut liveness = std::mem::take(&mut self.team.liveness);
-            liveness.request_arrives(connection, || self.is_member(*life) != Some(false));
+            liveness.request_arrives(connection, || self.is_member(*tag) != Some(false));
             self.team.liveness = liveness;
         }
     }
 
     /// Shows an answer of the page server to the fencing oracle.
-    pub(crate) fn check_answer(
+    pub(crate) fn check_fencing(
         &mut self,
         connection: ConnectionId,
-        answer: &LineAnswer,
+        response: &TeamCheckpointResponse,
     ) -> Result<(), Violation> {
-        if self.team.liveness.answered(connection, answer)? {
-            self.tally.mark(Mark::RemovedStationRefused);
+        if self.team.liveness.check_response(connection, response)? {
+            self.stats.cover(CoveragePoint::RemovedStationRefused);
         }
         Ok(())
     }
 
     /// Checks the time bounds for a station that is still in its team.
     fn check_liveness(&mut self, station: usize) -> Result<(), Violation> {
-        if !self.chaos {
+        if !self.faults_enabled {
             // A mask has ended the faults early, and some events are still delayed.
             return Ok(());
         }
-        let stations = &self.team.life.stations;
-        let mut lives = stations.iter().filter_map(|it| it.watch.as_ref());
-        let has_lost_one = lives.any(|watch| self.is_member(watch.life) == Some(false));
-        let (now, checkpoint) = (self.now, stations[station].keeping.running_since());
-        let removal = self.watch(station).filter(|_| has_lost_one);
-        if let Some(removal) = removal.map(|watch| *watch.removal.get_or_insert(now)) {
+        let stations = &self.team.epoch.stations;
+        let mut detections = stations.iter().filter_map(|it| it.detection.as_ref());
+        let has_lost_one = detections.any(|detection| self.is_member(detection.tag) == Some(false));
+        let (now, checkpoint) = (self.now, stations[station].checkpointing.running_since());
+        let removal = self.detection(station).filter(|_| has_lost_one);
+        if let Some(removal) = removal.map(|detection| *detection.removal.get_or_insert(now)) {
             self.team.liveness.station_waits(now, station, removal)?;
         }
         checkpoint.map_or(Ok(()), |start| {

@@ -17,17 +17,17 @@
 //! the team, or only time. What a team computed in the end must not depend on either. In the seeds with
 //! silent faults, the stations must find out by themselves that the team has ended: see `liveness`.
 
-mod forgery;
-mod keeper;
-mod lines;
+mod checkpoint_client;
+mod checkpoints;
+mod invalid_messages;
 mod liveness;
-mod logs;
 mod memory;
+mod message_logging;
+mod messaging;
 mod oracle;
-mod races;
+mod race_detector;
 mod script;
 mod snoop;
-mod talk;
 mod worker;
 
 use std::collections::BTreeMap;
@@ -38,61 +38,61 @@ use plurix_protocol::team::Peer;
 use plurix_protocol::{ConnectionId, Time};
 use plurix_wire::Rank;
 
+use crate::event_queue::Event;
 use crate::mask::Mask;
 use crate::nemesis::Fault;
-use crate::network::Parties;
+use crate::network::Endpoints;
 use crate::oracle::{Violation, demand};
 use crate::plan::{Plan, TeamPlan};
-use crate::queue::Event;
-use crate::random::{Purpose, Random};
-use crate::tally::Mark;
-use crate::trace::Kind;
+use crate::random::{Random, RandomStream};
+use crate::stats::CoveragePoint;
+use crate::trace::EntryKind;
 use crate::world::World;
-use keeper::Keeping;
-use lines::Lines;
-use liveness::Watch;
-use logs::Logs;
+use checkpoint_client::Checkpointing;
+use checkpoints::Checkpoints;
+use liveness::Detection;
 use memory::Memory;
-use oracle::lines::Start;
+use message_logging::MessageLogs;
+use oracle::checkpoints::RestorePoint;
+use oracle::injected_race::InjectedRaceOracle;
 use oracle::liveness::Liveness;
-use oracle::planted::PlantedRaces;
 use oracle::progress::{self, ORACLE};
-use oracle::{Oracles, refusals, results};
-use races::Races;
-use script::{Scripts, Spot};
+use oracle::{Oracles, rejections, results};
+use race_detector::RaceDetector;
+use script::{Address, Scripts};
 use snoop::Snoop;
 use worker::{State, Worker};
 
 /// Until a team that has ended begins again, in microseconds.
-const AGAIN_US: std::ops::Range<u64> = 10..5_000;
+const RESTART_DELAY_US: std::ops::Range<u64> = 10..5_000;
 
 /// What the stations work at together, however often they begin. Nobody works in it if they run transactions.
 pub(crate) struct Team {
     scripts: Scripts,
-    outcome: BTreeMap<Spot, u8>,
-    life: Life,
-    lines: Lines,
-    logs: Logs,
+    expected_memory: BTreeMap<Address, u8>,
+    epoch: Epoch,
+    checkpoints: Checkpoints,
+    message_logs: MessageLogs,
     snoop: Snoop,
-    pace: Random,
+    timing: Random,
     pub(crate) liveness: Liveness,
     /// When it did anything last.
-    stirred: Time,
+    last_active: Time,
 }
 
 /// One team, from its beginning to its end.
-struct Life {
+struct Epoch {
     /// How many there were before.
     number: u64,
     /// What it began from.
-    start: Start,
+    start: RestorePoint,
     stations: Vec<Station>,
     connections: BTreeMap<[usize; 2], ConnectionId>,
     workers: Vec<Worker>,
     oracles: Oracles,
-    races: Races,
+    race_detector: RaceDetector,
     /// Who has given up.
-    given_up: Option<usize>,
+    aborted_by: Option<usize>,
     has_ended: bool,
     /// Its stations keep logs.
     is_logged: bool,
@@ -104,54 +104,66 @@ struct Life {
 struct Station {
     peer: Peer<View>,
     memory: Memory,
-    keeping: Keeping,
+    checkpointing: Checkpointing,
     /// When it looks again at what others want, if that is due some time.
-    demands_due: Option<Time>,
+    next_timeout: Option<Time>,
     /// It has been told that the team has ended.
-    is_told: bool,
+    knows_abort: bool,
     /// Its failure detection, in the seeds with silent faults.
-    watch: Option<Watch>,
+    detection: Option<Detection>,
     /// It takes no further part in this team, although the others may not know that yet.
     has_left: bool,
-    has_died: bool,
+    has_crashed: bool,
 }
 
 impl Team {
     pub(crate) fn new(seed: u64, plan: &Plan, mask: &Mask) -> Self {
-        let scripts = Scripts::of(seed, &plan.team);
-        let takes_part = |worker: usize| mask.has_station(plan.team.worker_at[worker]);
-        let mut life = Life::new(0, &TeamPlan::default(), 0, &scripts, Start::default());
-        life.has_ended = true;
+        let scripts = Scripts::generate(seed, &plan.team);
+        let takes_part = |worker: usize| mask.has_station(plan.team.worker_stations[worker]);
+        let mut epoch = Epoch::new(
+            0,
+            &TeamPlan::default(),
+            0,
+            &scripts,
+            RestorePoint::default(),
+        );
+        epoch.has_ended = true;
         Self {
-            outcome: scripts.outcome(takes_part),
+            expected_memory: scripts.expected_memory(takes_part),
             scripts,
-            life,
-            lines: Lines::new(seed),
-            logs: Logs::new(seed),
+            epoch,
+            checkpoints: Checkpoints::new(seed),
+            message_logs: MessageLogs::new(seed),
             snoop: Snoop::new(seed),
-            pace: Random::new(seed, Purpose::Team(3)),
-            liveness: Liveness::new(plan.leader.silence_max),
-            stirred: Time(0),
+            timing: Random::new(seed, RandomStream::Team(3)),
+            liveness: Liveness::new(plan.leader.failure_timeout),
+            last_active: Time(0),
         }
     }
 
     /// Records that two stations are partitioned from each other.
     pub(crate) fn note_partition(&mut self) {
-        self.life.was_partitioned = true;
+        self.epoch.was_partitioned = true;
     }
 
     /// The process of a station is gone.
     pub(crate) fn forget_log(&mut self, station: usize) {
-        self.logs.forget(station);
+        self.message_logs.forget(station);
     }
 }
 
-impl Life {
-    fn new(number: u64, plan: &TeamPlan, heap_bytes: u64, scripts: &Scripts, start: Start) -> Self {
-        let (common, mut views) = match plan.is_common {
+impl Epoch {
+    fn new(
+        number: u64,
+        plan: &TeamPlan,
+        heap_bytes: u64,
+        scripts: &Scripts,
+        start: RestorePoint,
+    ) -> Self {
+        let (host_memory, mut views) = match plan.share_host_memory {
             true => {
-                let (common, views) = memory::common(heap_bytes, plan.stations);
-                (Some(Arc::new(common)), views)
+                let (host_memory, views) = memory::host_shared(heap_bytes, plan.stations);
+                (Some(Arc::new(host_memory)), views)
             }
             false => (None, Vec::new()),
         };
@@ -160,32 +172,32 @@ impl Life {
             let view = views.pop().unwrap_or_else(|| memory::view(heap_bytes));
             let memory = Memory::of(&view);
             let mut peer = Peer::new(rank, plan.stations as u16, plan.settings.clone(), view);
-            if let Some(common) = &common {
-                peer.share_memory(common.clone());
+            if let Some(host_memory) = &host_memory {
+                peer.share_host_memory(host_memory.clone());
             }
-            lay_out(&mut peer, plan, &start);
+            add_regions(&mut peer, plan, &start);
             Station {
                 peer,
                 memory,
-                keeping: Keeping::new(rank, plan, &start),
-                demands_due: None,
-                is_told: false,
-                watch: None,
+                checkpointing: Checkpointing::new(rank, plan, &start),
+                next_timeout: None,
+                knows_abort: false,
+                detection: None,
                 has_left: false,
-                has_died: false,
+                has_crashed: false,
             }
         };
-        let workers = plan.worker_at.iter();
+        let workers = plan.worker_stations.iter();
         let workers = workers.map(|station| Worker::new(*station, start.phase));
-        let planted = PlantedRaces::new(scripts.race);
+        let injected = InjectedRaceOracle::new(scripts.race);
         Self {
             number,
             stations: (0..plan.stations).map(station).collect(),
             connections: BTreeMap::new(),
             workers: workers.collect(),
-            oracles: Oracles::new(planted, plan.worker_at.len(), &start),
-            races: Races::new(plan.worker_at.len()),
-            given_up: None,
+            oracles: Oracles::new(injected, plan.worker_stations.len(), &start),
+            race_detector: RaceDetector::new(plan.worker_stations.len()),
+            aborted_by: None,
             has_ended: false,
             is_logged: false,
             was_partitioned: false,
@@ -193,7 +205,7 @@ impl Life {
         }
     }
 
-    fn waiting(&self) -> String {
+    fn describe_unfinished(&self) -> String {
         let waiting = self.workers.iter().filter(|w| w.state != State::Done);
         let waiting: Vec<String> = waiting.map(ToString::to_string).collect();
         waiting.join("; ")
@@ -201,9 +213,9 @@ impl Life {
 }
 
 /// Tells a station of its team's regions, and what they begin as.
-fn lay_out(peer: &mut Peer<View>, plan: &TeamPlan, start: &Start) {
-    if let Some(marks) = &start.marks {
-        peer.go_on_from(marks.clone());
+fn add_regions(peer: &mut Peer<View>, plan: &TeamPlan, start: &RestorePoint) {
+    if let Some(sync_state) = &start.sync_state {
+        peer.restore(sync_state.clone());
     }
     let mut regions = plan.regions.iter().cloned();
     assert!(regions.all(|it| peer.add_region(it)), "regions are apart");
@@ -212,101 +224,103 @@ fn lay_out(peer: &mut Peer<View>, plan: &TeamPlan, start: &Start) {
 impl World {
     /// Whether the stations are a team, rather than run transactions.
     pub(crate) fn has_team(&self) -> bool {
-        !self.plan.team.worker_at.is_empty()
+        !self.plan.team.worker_stations.is_empty()
     }
 
     /// Whether a team has ended or is about to, and the next one has not begun: nothing breaks meanwhile.
-    pub(crate) fn is_team_away(&self) -> bool {
-        let life = &self.team.life;
-        self.has_team() && (life.has_ended || life.given_up.is_some())
+    pub(crate) fn is_team_restarting(&self) -> bool {
+        let epoch = &self.team.epoch;
+        self.has_team() && (epoch.has_ended || epoch.aborted_by.is_some())
     }
 
     /// Whether the team has done its work, which is judged then.
     pub(crate) fn is_team_done(&mut self) -> Result<bool, Violation> {
-        let life = &self.team.life;
-        let mut workers = life.workers.iter();
-        let are_done = !life.has_ended && workers.all(|worker| worker.state == State::Done);
+        let epoch = &self.team.epoch;
+        let mut workers = epoch.workers.iter();
+        let are_done = !epoch.has_ended && workers.all(|worker| worker.state == State::Done);
         // Heartbeats never stop, and as in the library, a failure after the last barrier is harmless.
-        if are_done && (self.has_silent_faults() || !self.network.is_team_busy()) {
-            return self.judge_team().map(|()| true);
+        if are_done && (self.has_silent_faults() || !self.network.has_team_traffic()) {
+            return self.check_team_result().map(|()| true);
         }
         if self.has_silent_faults() {
-            self.team.liveness.job_runs(self.now, || life.waiting())?;
+            self.team
+                .liveness
+                .job_runs(self.now, || epoch.describe_unfinished())?;
             return Ok(false);
         }
-        let rested = self.now.since(self.team.stirred);
-        progress::goes_on(self.tally.events, rested, || life.waiting())?;
+        let idle = self.now.since(self.team.last_active);
+        progress::check(self.stats.events, idle, || epoch.describe_unfinished())?;
         Ok(false)
     }
 
     /// All have left.
-    fn judge_team(&mut self) -> Result<(), Violation> {
-        let life = &mut self.team.life;
-        for station in life.stations.iter().filter(|it| it.watch.is_none()) {
-            let others = (0..life.stations.len() as u16).map(Rank);
+    fn check_team_result(&mut self) -> Result<(), Violation> {
+        let epoch = &mut self.team.epoch;
+        for station in epoch.stations.iter().filter(|it| it.detection.is_none()) {
+            let others = (0..epoch.stations.len() as u16).map(Rank);
             let mut others = others.filter(|rank| *rank != station.peer.rank());
-            let stays = others.find(|rank| !station.peer.has_left(*rank));
+            let missing = others.find(|rank| !station.peer.has_left(*rank));
             let rank = station.peer.rank();
-            demand!(stays.is_none(), "{rank} waits for {stays:?} to leave");
+            demand!(missing.is_none(), "{rank} waits for {missing:?} to leave");
         }
-        life.oracles.counters.finish()?;
-        life.oracles.planted.finish()?;
+        epoch.oracles.counters.finish()?;
+        epoch.oracles.injected_race.finish()?;
         if self.mask.until_event.is_none() {
-            let raced = self.team.scripts.race.map(|race| race.spot);
-            results::check(&life.oracles.values, &self.team.outcome, raced)?;
+            let raced = self.team.scripts.race.map(|race| race.address);
+            results::check(&epoch.oracles.values, &self.team.expected_memory, raced)?;
         }
         Ok(())
     }
 
-    fn begin_team(&mut self, start: Start) {
-        let number = self.team.life.number;
+    fn begin_team(&mut self, start: RestorePoint) {
+        let number = self.team.epoch.number;
         if number > 0 {
-            self.tally.mark(Mark::TeamBeganAgain);
+            self.stats.cover(CoveragePoint::TeamReformed);
         } else {
-            for (span, fault) in &self.plan.team.strokes {
+            for (span, fault) in &self.plan.team.timed_faults {
                 self.queue.push(self.now + *span, Event::Fault(*fault));
             }
         }
-        if start.marks.is_some() {
-            self.tally.mark(Mark::WentOnFromLine);
+        if start.sync_state.is_some() {
+            self.stats.cover(CoveragePoint::TeamCheckpointRestored);
         }
-        let (line, phase) = (start.number, start.phase);
-        let text = format_args!("team {number} begins from line {line} in interval {phase}");
-        self.tell(Kind::Note, text);
+        let (checkpoint, phase) = (start.number, start.phase);
+        let text = format_args!("team {number} begins from line {checkpoint} in interval {phase}");
+        self.record(EntryKind::Note, text);
         let (plan, heap_bytes) = (&self.plan.team, self.plan.leader.heap_bytes);
-        let life = Life::new(number, plan, heap_bytes, &self.team.scripts, start);
-        let before = std::mem::replace(&mut self.team.life, life);
+        let epoch = Epoch::new(number, plan, heap_bytes, &self.team.scripts, start);
+        let previous = std::mem::replace(&mut self.team.epoch, epoch);
         for other in 0..plan.stations {
             for one in 0..other {
-                let connection = self.network.connect(Parties::Team([one, other]));
-                let connections = &mut self.team.life.connections;
+                let connection = self.network.connect(Endpoints::Team([one, other]));
+                let connections = &mut self.team.epoch.connections;
                 connections.insert([one, other], connection);
             }
         }
-        self.team.life.was_partitioned = self.network.has_partition(self.now);
+        self.team.epoch.was_partitioned = self.network.has_partition(self.now);
         self.start_detectors();
         // Workers whose steps are left out do not do the same again.
-        if self.plan.team.has_logs && self.chaos && !self.resume_logs(before) {
+        if self.plan.team.message_logging && self.faults_enabled && !self.resume_logs(previous) {
             return self.end_team();
         }
-        for worker in 0..self.team.life.workers.len() {
+        for worker in 0..self.team.epoch.workers.len() {
             self.wake_worker(worker);
         }
     }
 
     /// The team ends, if there is one, with all that its stations know; another one begins later.
     pub(crate) fn end_team(&mut self) {
-        let life = &mut self.team.life;
-        if std::mem::replace(&mut life.has_ended, true) {
+        let epoch = &mut self.team.epoch;
+        if std::mem::replace(&mut epoch.has_ended, true) {
             return;
         }
-        life.number += 1;
-        let again = Event::Gather(life.number);
-        self.network.part_team();
+        epoch.number += 1;
+        let restart = Event::FormTeam(epoch.number);
+        self.network.remove_team_links();
         self.suspend_workers();
-        self.end_keepers();
-        let span = self.team.pace.micros(AGAIN_US);
-        self.queue.push(self.now + span, again);
+        self.stop_checkpoint_clients();
+        let span = self.team.timing.micros(RESTART_DELAY_US);
+        self.queue.push(self.now + span, restart);
     }
 
     /// The program has failed, and is started afresh at all stations.
@@ -315,37 +329,38 @@ impl World {
     }
 
     /// What breaks in teams alone.
-    pub(crate) fn strike_team(&mut self, fault: Fault) -> Result<(), Violation> {
-        let station = self.chance.below(self.members.len() as u64) as usize;
+    pub(crate) fn inject_team_fault(&mut self, fault: Fault) -> Result<(), Violation> {
+        let station = self.rng.below(self.members.len() as u64) as usize;
         match fault {
-            Fault::BreakLine => self.break_line(),
+            Fault::CutCheckpointLink => self.break_checkpoint_connection(),
             Fault::GiveUp => {
-                self.team.life.given_up = Some(station);
-                self.team.life.stations[station].peer.give_up();
+                self.team.epoch.aborted_by = Some(station);
+                self.team.epoch.stations[station].peer.abort();
                 self.flush_peer(station)?;
-                self.hear_of_end(station);
+                self.on_abort_received(station);
             }
-            Fault::ForgeMessage => self.forge(station)?,
-            _ if self.has_silent_faults() => self.cut_team_link(),
+            Fault::ForgeMessage => self.inject_invalid_message(station)?,
+            _ if self.has_silent_faults() => self.break_team_link(),
             _ => self.end_team(),
         }
         Ok(())
     }
 
     /// A station hears what nobody may say. It cannot go on, and so the team cannot.
-    fn forge(&mut self, station: usize) -> Result<(), Violation> {
+    fn inject_invalid_message(&mut self, station: usize) -> Result<(), Violation> {
         let size = self.plan.stations as u64;
         if size < 2 {
             return Ok(());
         }
-        let from = Rank(((station as u64 + self.chance.within(1..size)) % size) as u16);
+        let from = Rank(((station as u64 + self.rng.within(1..size)) % size) as u16);
         let interval = self.peer(station).interval();
-        let (message, what) = forgery::forge(&mut self.chance, interval, size as u16);
-        let answer = self.peer(station).handle(from, message);
+        let (message, description) =
+            invalid_messages::generate(&mut self.rng, interval, size as u16);
+        let result = self.peer(station).handle(from, message);
         self.note(format_args!(
-            "station {station} hears from {from}: {what}: {answer:?}"
+            "station {station} hears from {from}: {description}: {result:?}"
         ));
-        refusals::forged(from, what, &answer)?;
+        rejections::expect_rejected(from, description, &result)?;
         self.fail_team();
         Ok(())
     }

@@ -10,62 +10,62 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plurix_protocol::Span;
 use plurix_protocol::team::Consistency;
-use plurix_wire::message::PageRun;
+use plurix_wire::message::PageRange;
 use plurix_wire::{PageNumber, SyncId};
 
 use crate::plan::TeamPlan;
-use crate::random::{Purpose, Random};
+use crate::random::{Random, RandomStream};
 
 /// A byte of the heap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct Spot {
+pub(super) struct Address {
     pub(super) page: PageNumber,
-    pub(super) at: u16,
+    pub(super) offset: u16,
 }
 
-impl std::fmt::Display for Spot {
+impl std::fmt::Display for Address {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}+{}", self.page, self.at)
+        write!(f, "{}+{}", self.page, self.offset)
     }
 }
 
 /// What a worker does next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
-    Store(Spot, u8),
-    Load(Spot),
+    Store(Address, u8),
+    Load(Address),
     /// Is lent a byte to be changed, and does not touch it.
-    Borrow(Spot),
+    Borrow(Address),
     /// Loads and adds; under the lock that guards the byte.
-    Add(Spot, u8),
+    Add(Address, u8),
     /// Adds to a byte of a sequential page, at once, as others may do at the same time.
-    AddFreely(Spot, u8),
+    RacyAdd(Address, u8),
     /// Adds to two of them by one instruction.
-    AddToBoth([Spot; 2], u8),
+    RacyAddPair([Address; 2], u8),
     /// Loads such a byte.
-    LoadFreely(Spot),
+    RacyLoad(Address),
     Acquire(SyncId),
     Release(SyncId),
     /// Loads what says whether something was announced; under its lock.
-    Ask(Spot),
+    LoadReady(Address),
     /// Loads what was announced, if it was.
-    Heed(Spot),
+    LoadIfReady(Address),
     /// Raises a flag, for others to go on.
-    Raise(SyncId),
+    SetFlag(SyncId),
     /// Waits for a flag that this worker raises.
-    Await(SyncId, usize),
-    Count(SyncId, u64),
-    Prefetch(PageRun),
+    WaitFlag(SyncId, usize),
+    FetchAdd(SyncId, u64),
+    Prefetch(PageRange),
     /// Does nothing that others could see.
     Compute(Span),
 }
 
 impl Step {
     /// Whether it may find what others do at the same time.
-    pub(super) fn races(self) -> bool {
+    pub(super) fn is_racy(self) -> bool {
         matches!(
             self,
-            Self::AddFreely(..) | Self::AddToBoth(..) | Self::LoadFreely(_)
+            Self::RacyAdd(..) | Self::RacyAddPair(..) | Self::RacyLoad(_)
         )
     }
 
@@ -75,16 +75,16 @@ impl Step {
             Self::Load(_) => "load",
             Self::Borrow(_) => "borrow",
             Self::Add(..) => "add",
-            Self::AddFreely(..) => "add freely",
-            Self::AddToBoth(..) => "add to both",
-            Self::LoadFreely(_) => "load freely",
+            Self::RacyAdd(..) => "add freely",
+            Self::RacyAddPair(..) => "add to both",
+            Self::RacyLoad(_) => "load freely",
             Self::Acquire(_) => "acquire",
             Self::Release(_) => "release",
-            Self::Ask(_) => "ask",
-            Self::Heed(_) => "heed",
-            Self::Raise(_) => "raise",
-            Self::Await(..) => "await",
-            Self::Count(..) => "count",
+            Self::LoadReady(_) => "ask",
+            Self::LoadIfReady(_) => "heed",
+            Self::SetFlag(_) => "raise",
+            Self::WaitFlag(..) => "await",
+            Self::FetchAdd(..) => "count",
             Self::Prefetch(_) => "prefetch",
             Self::Compute(_) => "compute",
         }
@@ -93,9 +93,9 @@ impl Step {
 
 /// Two workers that touch a byte in one interval, with nothing that orders them.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Planted {
+pub(super) struct InjectedRace {
     pub(super) interval: usize,
-    pub(super) spot: Spot,
+    pub(super) address: Address,
     /// Stores.
     pub(super) one: usize,
     /// Stores, too, or loads.
@@ -108,8 +108,8 @@ pub(super) struct Scripts {
     /// By worker and interval. In the last one everything is read.
     pub(super) steps: Vec<Vec<Vec<Step>>>,
     /// What each station brings to the barrier at the end of an interval.
-    pub(super) brings: Vec<Vec<Option<Vec<u8>>>>,
-    pub(super) race: Option<Planted>,
+    pub(super) contributions: Vec<Vec<Option<Vec<u8>>>>,
+    pub(super) race: Option<InjectedRace>,
 }
 
 /// Who may do what with a byte in an interval.
@@ -122,16 +122,16 @@ enum Role {
 
 /// How a page is shared out in an interval.
 #[derive(Debug, Clone, Copy)]
-enum Share {
+enum SharingPattern {
     /// Neighbouring bytes are different workers'.
-    Mixed(usize),
+    Interleaved(usize),
     /// One worker stores, others load what it does not store.
-    Sole(usize),
+    SingleWriter(usize),
     Constant,
 }
 
 /// Offsets that are used: some lines from the beginning, and the end.
-fn offset(index: u64) -> u16 {
+fn nth_offset(index: u64) -> u16 {
     (match index {
         0..24 => index,
         24..40 => index - 24 + 56,
@@ -140,39 +140,42 @@ fn offset(index: u64) -> u16 {
 }
 const OFFSETS: u64 = 48;
 /// Announcements are here, each with what says so behind it.
-const ANNOUNCED_AT: u16 = 2048;
-const RACED_AT: u16 = 3000;
+const MESSAGES_OFFSET: u16 = 2048;
+const INJECTED_RACE_OFFSET: u16 = 3000;
 /// Bytes of sequential pages that all may add to at any time.
-const FREE_AT: u16 = 3200;
-const FREE_BYTES: u64 = 3;
+const RACY_OFFSET: u16 = 3200;
+const RACY_BYTES: u64 = 3;
 const COUNTERS: u64 = 2;
 /// Where stations keep logs, so many of a hundred intervals have no races.
-const REPEATABLE_PERCENT: u64 = 80;
+const RACE_FREE_PERCENT: u64 = 80;
 /// The first flag.
-const FLAGS: u32 = 1000;
+const FIRST_FLAG: u32 = 1000;
 
 impl Scripts {
-    pub(super) fn of(seed: u64, plan: &TeamPlan) -> Self {
-        Writer::new(seed, plan).write()
+    pub(super) fn generate(seed: u64, plan: &TeamPlan) -> Self {
+        Generator::new(seed, plan).generate()
     }
 
     /// What is in memory in the end, whoever was fast: the workers of an interval one after the other.
-    pub(super) fn outcome(&self, takes_part: impl Fn(usize) -> bool) -> BTreeMap<Spot, u8> {
+    pub(super) fn expected_memory(
+        &self,
+        takes_part: impl Fn(usize) -> bool,
+    ) -> BTreeMap<Address, u8> {
         let mut bytes = BTreeMap::new();
         let intervals = self.steps.first().map_or(0, Vec::len);
         for interval in 0..intervals {
             let workers = (0..self.steps.len()).filter(|worker| takes_part(*worker));
             for step in workers.flat_map(|worker| &self.steps[worker][interval]) {
                 match *step {
-                    Step::Store(spot, value) => {
-                        bytes.insert(spot, value);
+                    Step::Store(address, value) => {
+                        bytes.insert(address, value);
                     }
-                    Step::Add(spot, value) | Step::AddFreely(spot, value) => {
-                        add(&mut bytes, spot, value);
+                    Step::Add(address, value) | Step::RacyAdd(address, value) => {
+                        add(&mut bytes, address, value);
                     }
-                    Step::AddToBoth(spots, value) => {
-                        for spot in spots {
-                            add(&mut bytes, spot, value);
+                    Step::RacyAddPair(addresses, value) => {
+                        for address in addresses {
+                            add(&mut bytes, address, value);
                         }
                     }
                     _ => {}
@@ -183,106 +186,107 @@ impl Scripts {
     }
 }
 
-fn add(bytes: &mut BTreeMap<Spot, u8>, spot: Spot, value: u8) {
-    let byte = bytes.entry(spot).or_default();
+fn add(bytes: &mut BTreeMap<Address, u8>, address: Address, value: u8) {
+    let byte = bytes.entry(address).or_default();
     *byte = byte.wrapping_add(value);
 }
 
-struct Writer<'a> {
+struct Generator<'a> {
     plan: &'a TeamPlan,
     random: Random,
     pages: Vec<PageNumber>,
     sequential: Vec<PageNumber>,
-    shares: Vec<Share>,
-    announced: u16,
+    patterns: Vec<SharingPattern>,
+    message_count: u16,
     scripts: Scripts,
     /// Workers do not race in this interval.
-    is_repeatable: bool,
+    is_race_free: bool,
     /// Told in this interval: where, by what byte, under which lock.
-    announcements: Vec<(Spot, Spot, SyncId)>,
+    lock_messages: Vec<(Address, Address, SyncId)>,
     /// Told in this interval: where, by which flag, by whom.
-    flags: Vec<(Spot, SyncId, usize)>,
+    flag_messages: Vec<(Address, SyncId, usize)>,
     /// The same, of the intervals before.
-    raised: Vec<(Spot, SyncId, usize)>,
+    earlier_flag_messages: Vec<(Address, SyncId, usize)>,
 }
 
-impl<'a> Writer<'a> {
+impl<'a> Generator<'a> {
     fn new(seed: u64, plan: &'a TeamPlan) -> Self {
         let pages: Vec<PageNumber> = plan.pages().collect();
         let regions = plan.regions.iter();
         let sequential = regions.filter(|it| it.consistency == Consistency::Sequential);
         Self {
-            sequential: sequential.flat_map(|it| it.run.pages()).collect(),
+            sequential: sequential.flat_map(|it| it.range.pages()).collect(),
             plan,
-            random: Random::new(seed, Purpose::Team(1)),
-            shares: vec![Share::Constant; pages.len()],
+            random: Random::new(seed, RandomStream::Team(1)),
+            patterns: vec![SharingPattern::Constant; pages.len()],
             pages,
-            announced: 0,
-            is_repeatable: false,
+            message_count: 0,
+            is_race_free: false,
             scripts: Scripts {
-                steps: vec![Vec::new(); plan.worker_at.len()],
-                brings: Vec::new(),
+                steps: vec![Vec::new(); plan.worker_stations.len()],
+                contributions: Vec::new(),
                 race: None,
             },
-            announcements: Vec::new(),
-            flags: Vec::new(),
-            raised: Vec::new(),
+            lock_messages: Vec::new(),
+            flag_messages: Vec::new(),
+            earlier_flag_messages: Vec::new(),
         }
     }
 
-    fn write(mut self) -> Scripts {
+    fn generate(mut self) -> Scripts {
         if self.plan.has_race {
-            self.plant();
+            self.inject_race();
         }
         for interval in 0..self.plan.intervals {
-            self.share_out();
-            self.is_repeatable = self.plan.has_logs && self.random.chance(REPEATABLE_PERCENT);
-            self.announcements.clear();
-            self.raised.append(&mut self.flags);
-            for worker in 0..self.plan.worker_at.len() {
+            self.assign_patterns();
+            self.is_race_free = self.plan.message_logging && self.random.chance(RACE_FREE_PERCENT);
+            self.lock_messages.clear();
+            self.earlier_flag_messages.append(&mut self.flag_messages);
+            for worker in 0..self.plan.worker_stations.len() {
                 let steps = self.interval(interval, worker);
                 self.scripts.steps[worker].push(steps);
             }
-            let brings = (0..self.plan.stations).map(|_| {
-                let some = self.random.chance(self.plan.brings_percent);
+            let contributions = (0..self.plan.stations).map(|_| {
+                let some = self.random.chance(self.plan.reduction_percent);
                 some.then(|| vec![self.random.below(256) as u8; self.random.below(9) as usize])
             });
-            let brings = brings.collect();
-            self.scripts.brings.push(brings);
+            let contributions = contributions.collect();
+            self.scripts.contributions.push(contributions);
         }
         self.read_all();
         self.scripts
     }
 
-    fn plant(&mut self) {
-        let workers = self.plan.worker_at.len() as u64;
+    fn inject_race(&mut self) {
+        let workers = self.plan.worker_stations.len() as u64;
         if workers < 2 {
             return;
         }
         let one = self.random.below(workers);
         let other = (one + self.random.within(1..workers)) % workers;
-        self.scripts.race = Some(Planted {
+        self.scripts.race = Some(InjectedRace {
             interval: self.random.below(self.plan.intervals as u64) as usize,
-            spot: Spot {
+            address: Address {
                 page: self.random.pick(&self.pages),
-                at: RACED_AT,
+                offset: INJECTED_RACE_OFFSET,
             },
             one: one as usize,
             other: other as usize,
         });
     }
 
-    fn share_out(&mut self) {
-        let workers = self.plan.worker_at.len() as u64;
-        for share in &mut self.shares {
-            let stays = matches!(share, Share::Sole(_)) && self.random.chance(75);
+    fn assign_patterns(&mut self) {
+        let workers = self.plan.worker_stations.len() as u64;
+        for pattern in &mut self.patterns {
+            let stays =
+                matches!(pattern, SharingPattern::SingleWriter(_)) && self.random.chance(75);
             if stays {
                 continue;
             }
-            *share = match self.random.chance(self.plan.sole_percent) {
-                true => Share::Sole(self.random.below(workers) as usize),
-                false if self.random.chance(15) => Share::Constant,
-                false => Share::Mixed(self.random.below(64) as usize),
+            *pattern = match self.random.chance(self.plan.sole_writer_percent) {
+                true => SharingPattern::SingleWriter(self.random.below(workers) as usize),
+                false if self.random.chance(15) => SharingPattern::Constant,
+                false => SharingPattern::Interleaved(self.random.below(64) as usize),
             };
         }
     }
@@ -299,26 +303,26 @@ impl<'a> Writer<'a> {
             let lock = (u64::from(number.0) + u64::from(at) / 8) % self.plan.locks;
             return Role::Guarded(SyncId(lock as u32));
         }
-        let workers = self.plan.worker_at.len();
-        match self.shares[page] {
-            Share::Mixed(shift) => match (usize::from(at) + shift) % (workers + 1) {
+        let workers = self.plan.worker_stations.len();
+        match self.patterns[page] {
+            SharingPattern::Interleaved(shift) => match (usize::from(at) + shift) % (workers + 1) {
                 owner if owner < workers => Role::Owned(owner),
                 _ => Role::Constant,
             },
-            Share::Sole(worker) if at.is_multiple_of(2) => Role::Owned(worker),
+            SharingPattern::SingleWriter(worker) if at.is_multiple_of(2) => Role::Owned(worker),
             _ => Role::Constant,
         }
     }
 
     /// A byte that is fit for something, near a random one, if there is one in its page.
-    fn spot(&mut self, is_fit: impl Fn(Role) -> bool) -> Option<Spot> {
+    fn pick_address(&mut self, accepts: impl Fn(Role) -> bool) -> Option<Address> {
         let page = self.random.below(self.pages.len() as u64) as usize;
         let start = self.random.below(OFFSETS);
-        let mut offsets = (0..OFFSETS).map(|index| offset((start + index) % OFFSETS));
-        let at = offsets.find(|at| is_fit(self.role(page, *at)))?;
-        Some(Spot {
+        let mut offsets = (0..OFFSETS).map(|index| nth_offset((start + index) % OFFSETS));
+        let at = offsets.find(|at| accepts(self.role(page, *at)))?;
+        Some(Address {
             page: self.pages[page],
-            at,
+            offset: at,
         })
     }
 
@@ -331,24 +335,25 @@ impl<'a> Writer<'a> {
         let race = self.scripts.race.filter(|race| {
             race.interval == interval && (race.one == worker || race.other == worker)
         });
-        for _ in 0..self.random.below(self.plan.phrases + 1) {
-            if !self.sequential.is_empty() && !self.is_repeatable && self.random.chance(30) {
-                steps.push(self.free());
+        for _ in 0..self.random.below(self.plan.sequences_max + 1) {
+            if !self.sequential.is_empty() && !self.is_race_free && self.random.chance(30) {
+                steps.push(self.racy_step());
             } else {
-                self.phrase(worker, race.is_none(), &mut steps);
+                self.push_sequence(worker, race.is_none(), &mut steps);
             }
         }
         // Whoever has a page alone mostly stores to it, so that it moves.
         for page in 0..self.pages.len() {
-            let is_sole = matches!(self.shares[page], Share::Sole(sole) if sole == worker);
+            let is_sole =
+                matches!(self.patterns[page], SharingPattern::SingleWriter(sole) if sole == worker);
             if is_sole && self.random.chance(80) {
-                let spot = Spot {
+                let address = Address {
                     page: self.pages[page],
-                    at: 2 * self.random.below(12) as u16,
+                    offset: 2 * self.random.below(12) as u16,
                 };
-                if self.role(page, spot.at) == Role::Owned(worker) {
+                if self.role(page, address.offset) == Role::Owned(worker) {
                     let value = self.value();
-                    steps.push(Step::Store(spot, value));
+                    steps.push(Step::Store(address, value));
                 }
             }
         }
@@ -356,71 +361,71 @@ impl<'a> Writer<'a> {
             let stores = race.one == worker || self.random.chance(50);
             let value = self.value();
             let step = match stores {
-                true => Step::Store(race.spot, value),
-                false => Step::Load(race.spot),
+                true => Step::Store(race.address, value),
+                false => Step::Load(race.address),
             };
             steps.insert(self.random.below(steps.len() as u64 + 1) as usize, step);
         }
         steps
     }
 
-    /// Some steps that belong together; without locks unless the worker `synchronises`.
-    fn phrase(&mut self, worker: usize, synchronises: bool, steps: &mut Vec<Step>) {
+    /// Some steps that belong together; without locks unless the worker `may_sync`.
+    fn push_sequence(&mut self, worker: usize, may_sync: bool, steps: &mut Vec<Step>) {
         match self.random.below(100) {
             0..30 => {
-                let spot = self.spot(|role| role == Role::Owned(worker));
+                let address = self.pick_address(|role| role == Role::Owned(worker));
                 let value = self.value();
-                steps.extend(spot.map(|spot| Step::Store(spot, value)));
-                if self.plan.has_logs {
-                    let spot = self.spot(|role| role == Role::Owned(worker));
-                    steps.extend(spot.map(Step::Borrow));
+                steps.extend(address.map(|address| Step::Store(address, value)));
+                if self.plan.message_logging {
+                    let address = self.pick_address(|role| role == Role::Owned(worker));
+                    steps.extend(address.map(Step::Borrow));
                 }
             }
             30..60 => {
-                let is_fit = |role| role == Role::Owned(worker) || role == Role::Constant;
-                steps.extend(self.spot(is_fit).map(Step::Load));
+                let accepts = |role| role == Role::Owned(worker) || role == Role::Constant;
+                steps.extend(self.pick_address(accepts).map(Step::Load));
             }
-            60..75 if synchronises => self.critical(steps),
-            75..78 if synchronises => self.announce(steps),
-            78..81 if synchronises => self.heed(steps),
-            81..84 if synchronises => self.raise(worker, steps),
-            84..87 if synchronises => self.wait(steps),
-            87..90 if synchronises => {
+            60..75 if may_sync => self.push_critical_section(steps),
+            75..78 if may_sync => self.publish_under_lock(steps),
+            78..81 if may_sync => self.consume_under_lock(steps),
+            81..84 if may_sync => self.publish_with_flag(worker, steps),
+            84..87 if may_sync => self.consume_with_flag(steps),
+            87..90 if may_sync => {
                 let counter = SyncId(100 + self.random.below(COUNTERS) as u32);
-                steps.push(Step::Count(counter, self.random.within(1..4)));
+                steps.push(Step::FetchAdd(counter, self.random.within(1..4)));
             }
             90..94 => {
                 let region = &self.plan.regions;
-                let run = region[self.random.below(region.len() as u64) as usize].run;
-                let first = self.random.below(u64::from(run.count)) as u32;
-                let count = self.random.within(1..u64::from(run.count - first) + 1) as u32;
-                let first = PageNumber(run.first.0 + first);
-                steps.push(Step::Prefetch(PageRun::new(first, count)));
+                let range = region[self.random.below(region.len() as u64) as usize].range;
+                let first = self.random.below(u64::from(range.count)) as u32;
+                let count = self.random.within(1..u64::from(range.count - first) + 1) as u32;
+                let first = PageNumber(range.first.0 + first);
+                steps.push(Step::Prefetch(PageRange::new(first, count)));
             }
             94..97 => {
-                let span = self.random.log_within(10..20_000);
+                let span = self.random.log_uniform(10..20_000);
                 steps.push(Step::Compute(Span::from_micros(span)));
             }
-            _ => self.walk(worker, steps),
+            _ => self.scan_pages(worker, steps),
         }
     }
 
     /// What only sequential pages allow: to race.
-    fn free(&mut self) -> Step {
-        let [one, other] = [(); 2].map(|()| Spot {
+    fn racy_step(&mut self) -> Step {
+        let [one, other] = [(); 2].map(|()| Address {
             page: self.random.pick(&self.sequential),
-            at: FREE_AT + self.random.below(FREE_BYTES) as u16,
+            offset: RACY_OFFSET + self.random.below(RACY_BYTES) as u16,
         });
         let value = self.value();
         match self.random.below(4) {
-            0 | 1 => Step::AddFreely(one, value),
-            2 => Step::LoadFreely(one),
-            _ => Step::AddToBoth([one, other], value),
+            0 | 1 => Step::RacyAdd(one, value),
+            2 => Step::RacyLoad(one),
+            _ => Step::RacyAddPair([one, other], value),
         }
     }
 
     /// Additions under a lock, or under two of which the lower one is taken first.
-    fn critical(&mut self, steps: &mut Vec<Step>) {
+    fn push_critical_section(&mut self, steps: &mut Vec<Step>) {
         let mut locks = vec![self.random.below(self.plan.locks) as u32];
         if self.random.chance(30) {
             locks.push(self.random.below(self.plan.locks) as u32);
@@ -430,9 +435,9 @@ impl<'a> Writer<'a> {
         for lock in &locks {
             steps.push(Step::Acquire(SyncId(*lock)));
             for _ in 0..self.random.below(3) {
-                let spot = self.spot(|role| role == Role::Guarded(SyncId(*lock)));
+                let address = self.pick_address(|role| role == Role::Guarded(SyncId(*lock)));
                 let value = self.value();
-                steps.extend(spot.map(|spot| Step::Add(spot, value)));
+                steps.extend(address.map(|address| Step::Add(address, value)));
             }
         }
         let releases = locks.iter().rev();
@@ -440,81 +445,85 @@ impl<'a> Writer<'a> {
     }
 
     /// Stores, and says so under a lock.
-    fn announce(&mut self, steps: &mut Vec<Step>) {
+    fn publish_under_lock(&mut self, steps: &mut Vec<Step>) {
         let pages = self.pages.iter().copied();
         let pages: Vec<_> = pages.filter(|page| Self::is_guarded(*page)).collect();
-        if pages.is_empty() || self.announced >= 200 {
+        if pages.is_empty() || self.message_count >= 200 {
             return;
         }
-        let at = ANNOUNCED_AT + 2 * self.announced;
-        self.announced += 1;
-        let [page, says_so] = [(); 2].map(|()| self.random.pick(&pages));
-        let spot = Spot { page, at };
-        let says_so = Spot {
-            page: says_so,
-            at: at + 1,
+        let at = MESSAGES_OFFSET + 2 * self.message_count;
+        self.message_count += 1;
+        let [page, ready] = [(); 2].map(|()| self.random.pick(&pages));
+        let address = Address { page, offset: at };
+        let ready = Address {
+            page: ready,
+            offset: at + 1,
         };
         let lock = SyncId(self.random.below(self.plan.locks) as u32);
-        self.announcements.push((spot, says_so, lock));
+        self.lock_messages.push((address, ready, lock));
         let value = self.value();
         steps.extend([
-            Step::Store(spot, value),
+            Step::Store(address, value),
             Step::Acquire(lock),
-            Step::Store(says_so, 1),
+            Step::Store(ready, 1),
             Step::Release(lock),
         ]);
     }
 
     /// Stores, and raises a flag.
-    fn raise(&mut self, worker: usize, steps: &mut Vec<Step>) {
-        if self.announced >= 200 {
+    fn publish_with_flag(&mut self, worker: usize, steps: &mut Vec<Step>) {
+        if self.message_count >= 200 {
             return;
         }
-        let at = ANNOUNCED_AT + 2 * self.announced;
-        let flag = SyncId(FLAGS + u32::from(self.announced));
-        self.announced += 1;
+        let at = MESSAGES_OFFSET + 2 * self.message_count;
+        let flag = SyncId(FIRST_FLAG + u32::from(self.message_count));
+        self.message_count += 1;
         let page = self.random.pick(&self.pages);
-        let spot = Spot { page, at };
-        self.flags.push((spot, flag, worker));
+        let address = Address { page, offset: at };
+        self.flag_messages.push((address, flag, worker));
         let value = self.value();
-        steps.extend([Step::Store(spot, value), Step::Raise(flag)]);
+        steps.extend([Step::Store(address, value), Step::SetFlag(flag)]);
     }
 
     /// Waits for a flag. Its worker comes before this one or is this one, so that none wait for each
     /// other.
-    fn wait(&mut self, steps: &mut Vec<Step>) {
-        let is_old = self.flags.is_empty() || self.random.chance(20);
-        let flags = if is_old { &self.raised } else { &self.flags };
-        if flags.is_empty() {
+    fn consume_with_flag(&mut self, steps: &mut Vec<Step>) {
+        let is_old = self.flag_messages.is_empty() || self.random.chance(20);
+        let flag_messages = if is_old {
+            &self.earlier_flag_messages
+        } else {
+            &self.flag_messages
+        };
+        if flag_messages.is_empty() {
             return;
         }
-        let (spot, flag, worker) = self.random.pick(flags);
-        steps.extend([Step::Await(flag, worker), Step::Load(spot)]);
+        let (address, flag, worker) = self.random.pick(flag_messages);
+        steps.extend([Step::WaitFlag(flag, worker), Step::Load(address)]);
     }
 
-    fn heed(&mut self, steps: &mut Vec<Step>) {
-        if self.announcements.is_empty() {
+    fn consume_under_lock(&mut self, steps: &mut Vec<Step>) {
+        if self.lock_messages.is_empty() {
             return;
         }
-        let (spot, says_so, lock) = self.random.pick(&self.announcements);
+        let (address, ready, lock) = self.random.pick(&self.lock_messages);
         steps.extend([
             Step::Acquire(lock),
-            Step::Ask(says_so),
+            Step::LoadReady(ready),
             Step::Release(lock),
-            Step::Heed(spot),
+            Step::LoadIfReady(address),
         ]);
     }
 
     /// Loads from one page after the other.
-    fn walk(&mut self, worker: usize, steps: &mut Vec<Step>) {
+    fn scan_pages(&mut self, worker: usize, steps: &mut Vec<Step>) {
         for page in 0..self.pages.len() {
-            let mut offsets = (0..OFFSETS).map(offset);
-            let is_fit = |role| role == Role::Owned(worker) || role == Role::Constant;
-            let at = offsets.find(|at| is_fit(self.role(page, *at)));
+            let mut offsets = (0..OFFSETS).map(nth_offset);
+            let accepts = |role| role == Role::Owned(worker) || role == Role::Constant;
+            let at = offsets.find(|at| accepts(self.role(page, *at)));
             steps.extend(at.map(|at| {
-                Step::Load(Spot {
+                Step::Load(Address {
                     page: self.pages[page],
-                    at,
+                    offset: at,
                 })
             }));
         }
@@ -522,17 +531,22 @@ impl<'a> Writer<'a> {
 
     /// In the end the first worker of each station loads whatever anybody stored to.
     fn read_all(&mut self) {
-        let spots: BTreeSet<Spot> = self.scripts.outcome(|_| true).into_keys().collect();
-        let raced = self.scripts.race.map(|race| race.spot);
-        let spots = spots.into_iter().filter(|spot| Some(*spot) != raced);
-        let loads: Vec<Step> = spots.map(Step::Load).collect();
+        let addresses: BTreeSet<Address> =
+            self.scripts.expected_memory(|_| true).into_keys().collect();
+        let raced = self.scripts.race.map(|race| race.address);
+        let addresses = addresses
+            .into_iter()
+            .filter(|address| Some(*address) != raced);
+        let loads: Vec<Step> = addresses.map(Step::Load).collect();
         let mut last = None;
-        for (worker, station) in self.plan.worker_at.iter().enumerate() {
+        for (worker, station) in self.plan.worker_stations.iter().enumerate() {
             let is_first = last != Some(*station);
             last = Some(*station);
             let steps = if is_first { loads.clone() } else { Vec::new() };
             self.scripts.steps[worker].push(steps);
         }
-        self.scripts.brings.push(vec![None; self.plan.stations]);
+        self.scripts
+            .contributions
+            .push(vec![None; self.plan.stations]);
     }
 }

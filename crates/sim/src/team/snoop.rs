@@ -9,16 +9,16 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use bytes::Bytes;
 use plurix_protocol::Time;
-use plurix_protocol::leader::{Event, OverheardPage};
-use plurix_protocol::team::Parcels;
-use plurix_wire::message::peer::{Apart, Pages, ToPeer};
+use plurix_protocol::leader::{Event, SnoopedPage};
+use plurix_protocol::team::SnoopFraming;
+use plurix_wire::message::peer::{Pages, SnoopMessage, ToPeer};
 use plurix_wire::{Digest, PageBytes, PageNumber, Rank};
 
-use super::oracle::refusals::honest;
+use super::oracle::rejections::expect_accepted;
 use crate::oracle::Violation;
 use crate::plan::SnoopPlan;
-use crate::random::{Purpose, Random};
-use crate::tally::Mark;
+use crate::random::{Random, RandomStream};
+use crate::stats::CoveragePoint;
 use crate::world::World;
 
 /// A digest that nobody forges here.
@@ -34,59 +34,59 @@ pub(super) fn digest(bytes: &PageBytes) -> Digest {
 pub(super) struct Snoop {
     chance: Random,
     /// What the page server will have heard, and when.
-    overheard: Vec<(Time, OverheardPage)>,
+    snooped: Vec<(Time, SnoopedPage)>,
     /// The team that the rest is of.
-    life: u64,
+    epoch: u64,
     /// By station, and the other one.
-    parcels: BTreeMap<[usize; 2], Parcels>,
+    framings: BTreeMap<[usize; 2], SnoopFraming>,
     /// What a station will have heard, and when.
-    heard: BTreeMap<(usize, PageNumber, Digest), (Time, Bytes)>,
+    received: BTreeMap<(usize, PageNumber, Digest), (Time, Bytes)>,
 }
 
 impl Snoop {
     pub(super) fn new(seed: u64) -> Self {
         Self {
-            chance: Random::new(seed, Purpose::Team(11)),
-            overheard: Vec::new(),
-            life: 0,
-            parcels: BTreeMap::new(),
-            heard: BTreeMap::new(),
+            chance: Random::new(seed, RandomStream::Team(11)),
+            snooped: Vec::new(),
+            epoch: 0,
+            framings: BTreeMap::new(),
+            received: BTreeMap::new(),
         }
     }
 
-    fn parcels(&mut self, life: u64, pair: [usize; 2]) -> &mut Parcels {
-        if self.life != life {
-            self.life = life;
-            self.parcels.clear();
-            self.heard.clear();
+    fn framing(&mut self, epoch: u64, pair: [usize; 2]) -> &mut SnoopFraming {
+        if self.epoch != epoch {
+            self.epoch = epoch;
+            self.framings.clear();
+            self.received.clear();
         }
-        self.parcels.entry(pair).or_default()
+        self.framings.entry(pair).or_default()
     }
 
     /// When a datagram arrives, if it does.
     fn arrival(&mut self, now: Time, plan: &SnoopPlan) -> Option<Time> {
         let is_lost = self.chance.chance(plan.lost_percent);
-        let later = self.chance.micros(plan.delay_us.clone());
-        (!is_lost).then(|| now + later)
+        let delay = self.chance.micros(plan.delay_us.clone());
+        (!is_lost).then(|| now + delay)
     }
 
     /// The pages of a message leave as datagrams.
-    fn spread(&mut self, now: Time, plan: &SnoopPlan, to: usize, pages: &Pages) {
-        for (page, bytes) in pages.each() {
+    fn multicast(&mut self, now: Time, plan: &SnoopPlan, to: usize, pages: &Pages) {
+        for (page, bytes) in pages.iter() {
             let Some(bytes) = bytes else { continue };
             let digest = digest(bytes);
             if let Some(time) = self.arrival(now, plan) {
                 let bytes = Bytes::copy_from_slice(bytes);
-                self.heard.insert((to, page, digest), (time, bytes));
+                self.received.insert((to, page, digest), (time, bytes));
             }
             if let Some(time) = self.arrival(now, plan) {
                 let bytes = std::sync::Arc::new(*bytes);
-                let heard = OverheardPage {
+                let snooped = SnoopedPage {
                     page,
                     digest,
                     bytes,
                 };
-                self.overheard.push((time, heard));
+                self.snooped.push((time, snooped));
             }
         }
     }
@@ -94,23 +94,23 @@ impl Snoop {
 
 impl World {
     /// Sends a message from one station to another, and its pages as datagrams if the page server listens.
-    pub(super) fn send_parcel(&mut self, [from, to]: [usize; 2], message: &ToPeer) {
-        let (now, life) = (self.now, self.team.life.number);
+    pub(super) fn send_with_datagrams(&mut self, [from, to]: [usize; 2], message: &ToPeer) {
+        let (now, epoch) = (self.now, self.team.epoch.number);
         let Some(plan) = &self.plan.team.snoop else {
             return self.send_to_peer([from, to], message);
         };
         let mut message = message.clone();
         let snoop = &mut self.team.snoop;
-        let packed = snoop.parcels(life, [from, to]).pack(&mut message, digest);
-        if let Some((pages, names)) = packed {
-            snoop.spread(now, plan, to, &pages);
-            self.send_to_peer([from, to], &names);
+        let packed = snoop.framing(epoch, [from, to]).pack(&mut message, digest);
+        if let Some((pages, digests)) = packed {
+            snoop.multicast(now, plan, to, &pages);
+            self.send_to_peer([from, to], &digests);
         }
         self.send_to_peer([from, to], &message);
     }
 
     /// The messages that a station can take now that something has come from another one.
-    pub(super) fn unpack(
+    pub(super) fn reassemble(
         &mut self,
         [from, to]: [usize; 2],
         message: ToPeer,
@@ -118,49 +118,51 @@ impl World {
         if self.plan.team.snoop.is_none() {
             return Ok(vec![message]);
         }
-        let (now, life) = (self.now, self.team.life.number);
+        let (now, epoch) = (self.now, self.team.epoch.number);
         let snoop = &mut self.team.snoop;
-        snoop.parcels(life, [to, from]);
-        let Snoop { parcels, heard, .. } = snoop;
-        let parcels = parcels.entry([to, from]).or_default();
-        let again = parcels.take(Rank(from as u16), message);
-        let again = honest(
-            again,
+        snoop.framing(epoch, [to, from]);
+        let Snoop {
+            framings, received, ..
+        } = snoop;
+        let framing = framings.entry([to, from]).or_default();
+        let retransmits = framing.handle(Rank(from as u16), message);
+        let retransmits = expect_accepted(
+            retransmits,
             format_args!("station {to} refuses a parcel of {from}"),
         )?;
-        let whole = std::iter::from_fn(|| {
-            parcels.next(|page, digest| {
-                let heard = heard.get(&(to, page, *digest));
-                heard
+        let complete = std::iter::from_fn(|| {
+            framing.next_message(|page, digest| {
+                let datagram = received.get(&(to, page, *digest));
+                datagram
                     .filter(|(time, _)| *time <= now)
                     .map(|(_, bytes)| bytes.clone())
             })
         });
-        let whole = whole.collect();
-        let told = parcels.tell();
-        if let Some(ToPeer::Apart(Apart::Came { lacks, .. })) = &told
-            && !lacks.is_empty()
+        let complete = complete.collect();
+        let ack = framing.poll_ack();
+        if let Some(ToPeer::Snoop(SnoopMessage::Ack { missing, .. })) = &ack
+            && !missing.is_empty()
         {
-            self.tally.mark(Mark::DatagramLost);
+            self.stats.cover(CoveragePoint::DatagramLost);
         }
-        let again = again
+        let retransmits = retransmits
             .into_iter()
-            .map(|pages| ToPeer::Apart(Apart::Again(pages)));
-        for message in again.chain(told) {
+            .map(|pages| ToPeer::Snoop(SnoopMessage::Retransmit(pages)));
+        for message in retransmits.chain(ack) {
             self.send_to_peer([to, from], &message);
         }
-        Ok(whole)
+        Ok(complete)
     }
 
     /// The page server has heard what has arrived by now.
-    pub(super) fn overhear(&mut self) -> Result<(), Violation> {
+    pub(super) fn deliver_snooped_pages(&mut self) -> Result<(), Violation> {
         let now = self.now;
-        let overheard = &mut self.team.snoop.overheard;
-        let heard: Vec<_> = overheard.extract_if(.., |(time, _)| *time <= now).collect();
-        if heard.is_empty() {
+        let snooped = &mut self.team.snoop.snooped;
+        let arrived: Vec<_> = snooped.extract_if(.., |(time, _)| *time <= now).collect();
+        if arrived.is_empty() {
             return Ok(());
         }
-        let pages = heard.into_iter().map(|(_, page)| page);
-        self.tell_leader(Event::Overheard(pages.collect()))
+        let pages = arrived.into_iter().map(|(_, page)| page);
+        self.dispatch_to_leader(Event::Snooped(pages.collect()))
     }
 }

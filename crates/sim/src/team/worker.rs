@@ -13,15 +13,15 @@ use std::fmt;
 
 use plurix_memory::View;
 use plurix_protocol::Span;
-use plurix_protocol::team::log::{Answer, Lent};
+use plurix_protocol::team::message_log::{BorrowedRanges, EventResult};
 use plurix_protocol::team::{Access, Error, Peer, Ticket};
 use plurix_wire::SyncId;
 
-use super::oracle::refusals::honest;
-use super::races;
-use super::script::{Spot, Step};
+use super::oracle::rejections::expect_accepted;
+use super::race_detector;
+use super::script::{Address, Step};
 use crate::oracle::{Violation, demand};
-use crate::tally::Mark;
+use crate::stats::CoveragePoint;
 use crate::world::World;
 
 const ORACLE: &str = "script";
@@ -32,35 +32,35 @@ pub(super) struct Worker {
     pub(super) station: usize,
     pub(super) interval: usize,
     /// How many steps of the interval it has done.
-    at: usize,
+    pc: usize,
     pub(super) state: State,
     held: Vec<SyncId>,
     ticket: Option<Ticket>,
     /// What it last asked for was announced.
-    has_heard: bool,
+    saw_ready: bool,
     /// What it may have stored to since its last release or acquire, if its station keeps a log.
-    pub(super) lent: Lent,
+    pub(super) borrowed: BorrowedRanges,
     /// The log is told that the step which it is about to take is a race.
     pub(super) is_racing: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
-    Runs,
-    Waits,
+    Runnable,
+    Blocked,
     AtBarrier,
     Done,
 }
 
 /// What came of a step.
-enum End {
+enum StepResult {
     Done,
     /// Done, after so long.
-    After(Span),
+    DoneAfter(Span),
     /// Not now.
-    Waits,
+    Blocked,
     /// Whoever waits here for a lock or a flag must look again.
-    Wakes,
+    DoneAndWake,
 }
 
 impl Worker {
@@ -69,36 +69,36 @@ impl Worker {
         Self {
             station,
             interval,
-            at: 0,
-            state: State::Runs,
+            pc: 0,
+            state: State::Runnable,
             held: Vec::new(),
             ticket: None,
-            has_heard: false,
-            lent: Lent::default(),
+            saw_ready: false,
+            borrowed: BorrowedRanges::default(),
             is_racing: false,
         }
     }
 
     /// Is where a worker of the team before was in its script. Its history brings the team there.
-    pub(super) fn stay_as(&mut self, old: &mut Self) {
-        (self.at, self.has_heard, self.is_racing) = (old.at, old.has_heard, old.is_racing);
-        self.lent = std::mem::take(&mut old.lent);
+    pub(super) fn restore_position(&mut self, old: &mut Self) {
+        (self.pc, self.saw_ready, self.is_racing) = (old.pc, old.saw_ready, old.is_racing);
+        self.borrowed = std::mem::take(&mut old.borrowed);
     }
 
     /// The team's next interval begins. With a log that may be history to this worker, which goes by answers.
-    pub(super) fn go_on(&mut self, is_logged: bool) {
+    pub(super) fn next_interval(&mut self, is_logged: bool) {
         self.interval += 1;
-        self.state = State::Runs;
+        self.state = State::Runnable;
         if !is_logged {
-            self.at = 0;
+            self.pc = 0;
         }
     }
 
     /// The log has done what it wished, if anything.
-    pub(super) fn take_answer(&mut self, answer: Option<Answer>) {
-        match answer {
-            Some(Answer::Brought(_)) => self.at = 0,
-            Some(_) if !self.is_racing => self.at += 1,
+    pub(super) fn apply_event_result(&mut self, result: Option<EventResult>) {
+        match result {
+            Some(EventResult::Gathered(_)) => self.pc = 0,
+            Some(_) if !self.is_racing => self.pc += 1,
             _ => {}
         }
     }
@@ -109,368 +109,420 @@ impl fmt::Display for Worker {
         let Self {
             station,
             interval,
-            at,
+            pc,
             state,
             held,
             ..
         } = self;
         write!(
             f,
-            "station {station} interval {interval} step {at} {state:?} with {held:?}"
+            "station {station} interval {interval} step {pc} {state:?} with {held:?}"
         )
     }
 }
 
 impl World {
     /// A worker does its next step, if it can.
-    pub(crate) fn run_worker(&mut self, team: u64, index: usize) -> Result<(), Violation> {
-        if team != self.team.life.number || self.is_team_away() {
+    pub(crate) fn run_worker(&mut self, epoch: u64, index: usize) -> Result<(), Violation> {
+        if epoch != self.team.epoch.number || self.is_team_restarting() {
             return Ok(());
         }
-        self.team.stirred = self.now;
-        let worker = &self.team.life.workers[index];
-        if worker.state != State::Runs || self.has_left_team(worker.station) {
+        self.team.last_active = self.now;
+        let worker = &self.team.epoch.workers[index];
+        if worker.state != State::Runnable || self.has_left_team(worker.station) {
             return Ok(());
         }
-        let is_logged = self.team.life.is_logged;
-        if is_logged && !self.chaos {
+        let is_logged = self.team.epoch.is_logged;
+        if is_logged && !self.faults_enabled {
             // Steps are left out from here on, which no log could follow.
             self.end_team();
             return Ok(());
         }
-        if is_logged && !self.step_log(index)? {
+        if is_logged && !self.advance_message_log(index)? {
             return Ok(());
         }
-        let worker = &self.team.life.workers[index];
+        let worker = &self.team.epoch.workers[index];
         let script = &self.team.scripts.steps[index][worker.interval];
-        let step = script.get(worker.at).copied();
-        let is_out = step.is_some_and(|step| self.is_left_out(index, step));
-        if is_logged && !is_out && self.wish(index, step) {
+        let step = script.get(worker.pc).copied();
+        let is_skipped = step.is_some_and(|step| self.is_step_skipped(index, step));
+        if is_logged && !is_skipped && self.submit_to_message_log(index, step) {
             return Ok(());
         }
         let Some(step) = step else {
-            return self.come_to_barrier(index);
+            return self.arrive_at_barrier(index);
         };
-        let end = if is_out {
-            End::Done
+        let result = if is_skipped {
+            StepResult::Done
         } else {
-            self.work(index, step)?
+            self.execute_step(index, step)?
         };
-        if matches!(end, End::Waits) {
-            return self.wait_worker(index);
+        if matches!(result, StepResult::Blocked) {
+            return self.block_worker(index);
         }
-        if !is_out {
-            let who = self.team.life.workers[index].station;
-            self.note(format_args!("station {who} worker {index}: {step:?}"));
-            *self.tally.scripts.entry(step.name()).or_default() += 1;
+        if !is_skipped {
+            let station_index = self.team.epoch.workers[index].station;
+            self.note(format_args!(
+                "station {station_index} worker {index}: {step:?}"
+            ));
+            *self.stats.scripts.entry(step.name()).or_default() += 1;
         }
-        let worker = &mut self.team.life.workers[index];
-        worker.at += 1;
+        let worker = &mut self.team.epoch.workers[index];
+        worker.pc += 1;
         worker.is_racing = false;
         let station = worker.station;
-        let span = match end {
-            End::After(span) => span,
-            _ => Span(self.team.pace.within(self.plan.team.think_ns.clone())),
+        let span = match result {
+            StepResult::DoneAfter(span) => span,
+            _ => Span(self.team.timing.within(self.plan.team.think_ns.clone())),
         };
         self.schedule_step(index, span);
-        if matches!(end, End::Wakes) {
+        if matches!(result, StepResult::DoneAndWake) {
             self.wake_workers(station);
         }
         self.flush_peer(station)
     }
 
-    pub(super) fn wait_worker(&mut self, index: usize) -> Result<(), Violation> {
-        self.team.life.workers[index].state = State::Waits;
-        self.flush_peer(self.team.life.workers[index].station)
+    pub(super) fn block_worker(&mut self, index: usize) -> Result<(), Violation> {
+        self.team.epoch.workers[index].state = State::Blocked;
+        self.flush_peer(self.team.epoch.workers[index].station)
     }
 
     /// Whether a worker's script is run at all.
     fn takes_part(&self, worker: usize) -> bool {
-        self.mask.has_station(self.plan.team.worker_at[worker])
+        self.mask
+            .has_station(self.plan.team.worker_stations[worker])
     }
 
     /// Steps that a mask leaves out; what a worker holds it gives back nevertheless.
-    fn is_left_out(&self, index: usize, step: Step) -> bool {
-        let worker = &self.team.life.workers[index];
+    fn is_step_skipped(&self, index: usize, step: Step) -> bool {
+        let worker = &self.team.epoch.workers[index];
         match step {
             Step::Release(lock) => !worker.held.contains(&lock),
             _ if worker.ticket.is_some() => false,
-            Step::Await(_, other) if !self.takes_part(other) => true,
-            _ => !self.takes_part(index) || !self.chaos,
+            Step::WaitFlag(_, other) if !self.takes_part(other) => true,
+            _ => !self.takes_part(index) || !self.faults_enabled,
         }
     }
 
-    fn work(&mut self, index: usize, step: Step) -> Result<End, Violation> {
+    fn execute_step(&mut self, index: usize, step: Step) -> Result<StepResult, Violation> {
         match step {
-            Step::Store(spot, value) => self.store(index, step, spot, |_| value),
-            Step::Add(spot, value) => {
-                self.store(index, step, spot, |found| found.wrapping_add(value))
+            Step::Store(address, value) => self.worker_store(index, step, address, |_| value),
+            Step::Add(address, value) => {
+                self.worker_store(index, step, address, |found| found.wrapping_add(value))
             }
-            Step::Load(spot) => Ok(match self.load(index, step, spot)? {
-                Some(_) => End::Done,
-                None => End::Waits,
+            Step::Load(address) => Ok(match self.worker_load(index, step, address)? {
+                Some(_) => StepResult::Done,
+                None => StepResult::Blocked,
             }),
-            Step::Ask(spot) => Ok(match self.load(index, step, spot)? {
+            Step::LoadReady(address) => Ok(match self.worker_load(index, step, address)? {
                 Some(found) => {
-                    self.team.life.workers[index].has_heard = found != 0;
-                    End::Done
+                    self.team.epoch.workers[index].saw_ready = found != 0;
+                    StepResult::Done
                 }
-                None => End::Waits,
+                None => StepResult::Blocked,
             }),
-            Step::Heed(spot) => {
-                match std::mem::take(&mut self.team.life.workers[index].has_heard) {
-                    false => Ok(End::Done),
-                    true => match self.load(index, step, spot)? {
+            Step::LoadIfReady(address) => {
+                match std::mem::take(&mut self.team.epoch.workers[index].saw_ready) {
+                    false => Ok(StepResult::Done),
+                    true => match self.worker_load(index, step, address)? {
                         Some(_) => {
-                            self.tally.mark(Mark::AnnouncementHeeded);
-                            Ok(End::Done)
+                            self.stats.cover(CoveragePoint::UnlockedWriteObserved);
+                            Ok(StepResult::Done)
                         }
                         None => {
-                            self.team.life.workers[index].has_heard = true;
-                            Ok(End::Waits)
+                            self.team.epoch.workers[index].saw_ready = true;
+                            Ok(StepResult::Blocked)
                         }
                     },
                 }
             }
-            Step::AddFreely(spot, value) => self.add_freely(index, step, &[spot], value),
-            Step::AddToBoth(spots, value) => self.add_freely(index, step, &spots, value),
-            Step::LoadFreely(spot) => {
-                if !self.open(index, step, spot, Access::Read)? {
-                    return Ok(End::Waits);
+            Step::RacyAdd(address, value) => self.racy_add(index, step, &[address], value),
+            Step::RacyAddPair(addresses, value) => self.racy_add(index, step, &addresses, value),
+            Step::RacyLoad(address) => {
+                if !self.ensure_access(index, step, address, Access::Read)? {
+                    return Ok(StepResult::Blocked);
                 }
-                self.find(index, spot)?;
-                Ok(End::Done)
+                self.load_and_check(index, address)?;
+                Ok(StepResult::Done)
             }
-            Step::Acquire(lock) => self.acquire(index, step, lock),
-            Step::Release(lock) => self.give_back(index, step, lock),
-            Step::Raise(flag) => self.raise(index, step, flag),
-            Step::Await(flag, _) => self.wait(index, step, flag),
-            Step::Count(counter, value) => self.count(index, step, counter, value),
-            Step::Prefetch(run) => {
-                let station = self.team.life.workers[index].station;
-                self.team.life.stations[station].peer.prefetch(run);
-                Ok(End::Done)
+            Step::Acquire(lock) => self.acquire_lock(index, step, lock),
+            Step::Release(lock) => self.release_lock(index, step, lock),
+            Step::SetFlag(flag) => self.set_flag(index, step, flag),
+            Step::WaitFlag(flag, _) => self.wait_flag(index, step, flag),
+            Step::FetchAdd(counter, value) => self.fetch_add(index, step, counter, value),
+            Step::Prefetch(range) => {
+                let station = self.team.epoch.workers[index].station;
+                self.team.epoch.stations[station].peer.prefetch(range);
+                Ok(StepResult::Done)
             }
-            Step::Borrow(_) => Ok(End::Done),
-            Step::Compute(span) => Ok(End::After(span)),
+            Step::Borrow(_) => Ok(StepResult::Done),
+            Step::Compute(span) => Ok(StepResult::DoneAfter(span)),
         }
     }
 
     /// A worker asks something of its station, which that may not refuse.
-    fn ask<R>(
+    fn call_peer<R>(
         &mut self,
         index: usize,
         step: Step,
-        ask: impl FnOnce(&mut Peer<View>) -> Result<R, Error>,
+        call: impl FnOnce(&mut Peer<View>) -> Result<R, Error>,
     ) -> Result<R, Violation> {
-        let station = self.team.life.workers[index].station;
-        let answer = ask(self.peer(station));
-        honest(
-            answer,
+        let station = self.team.epoch.workers[index].station;
+        let result = call(self.peer(station));
+        expect_accepted(
+            result,
             format_args!("worker {index} may not {}", step.name()),
         )
     }
 
     /// Whether a page is open to a worker; asks for it if it is not.
-    fn open(
+    fn ensure_access(
         &mut self,
         index: usize,
         step: Step,
-        spot: Spot,
-        wants: Access,
+        address: Address,
+        required: Access,
     ) -> Result<bool, Violation> {
-        let is_open = self.ask(index, step, |peer| {
-            Ok(peer.view().access(spot.page) >= wants || peer.access(spot.page, wants)?)
+        let is_accessible = self.call_peer(index, step, |peer| {
+            Ok(peer.view().access(address.page) >= required
+                || peer.access(address.page, required)?)
         })?;
-        self.tally.misses += u64::from(!is_open);
-        Ok(is_open)
+        self.stats.misses += u64::from(!is_accessible);
+        Ok(is_accessible)
     }
 
-    fn load(&mut self, index: usize, step: Step, spot: Spot) -> Result<Option<u8>, Violation> {
-        if !self.open(index, step, spot, Access::Read)? {
+    fn worker_load(
+        &mut self,
+        index: usize,
+        step: Step,
+        address: Address,
+    ) -> Result<Option<u8>, Violation> {
+        if !self.ensure_access(index, step, address, Access::Read)? {
             return Ok(None);
         }
-        self.watch_access(index, spot, false)?;
-        self.find(index, spot).map(Some)
+        self.detect_race(index, address, false)?;
+        self.load_and_check(index, address).map(Some)
     }
 
     /// Loads from a page that is open.
-    fn find(&self, index: usize, spot: Spot) -> Result<u8, Violation> {
-        let station = &self.team.life.stations[self.team.life.workers[index].station];
-        let found = station.memory.load(spot)?;
-        if self.is_judged(spot) {
-            let who = format_args!("worker {index}");
-            self.team.life.oracles.values.loaded(spot, found, &who)?;
+    fn load_and_check(&self, index: usize, address: Address) -> Result<u8, Violation> {
+        let station = &self.team.epoch.stations[self.team.epoch.workers[index].station];
+        let found = station.memory.load(address)?;
+        if self.has_defined_value(address) {
+            let reader = format_args!("worker {index}");
+            self.team
+                .epoch
+                .oracles
+                .values
+                .loaded(address, found, &reader)?;
         }
         Ok(found)
     }
 
     /// Adds to bytes, once all of their pages are open to stores at one time: what the processor does with one
     /// instruction, it begins anew after each fault.
-    fn add_freely(
+    fn racy_add(
         &mut self,
         index: usize,
         step: Step,
-        spots: &[Spot],
+        addresses: &[Address],
         value: u8,
-    ) -> Result<End, Violation> {
-        for spot in spots {
-            if !self.open(index, step, *spot, Access::Write)? {
-                return Ok(End::Waits);
+    ) -> Result<StepResult, Violation> {
+        for address in addresses {
+            if !self.ensure_access(index, step, *address, Access::Write)? {
+                return Ok(StepResult::Blocked);
             }
         }
-        for spot in spots {
-            let sum = self.find(index, *spot)?.wrapping_add(value);
-            let station = &self.team.life.stations[self.team.life.workers[index].station];
-            station.memory.store(*spot, sum)?;
-            self.team.life.oracles.values.stored(*spot, sum);
+        for address in addresses {
+            let sum = self.load_and_check(index, *address)?.wrapping_add(value);
+            let station = &self.team.epoch.stations[self.team.epoch.workers[index].station];
+            station.memory.store(*address, sum)?;
+            self.team.epoch.oracles.values.stored(*address, sum);
         }
-        if spots.len() > 1 {
-            self.tally.mark(Mark::PairStored);
+        if addresses.len() > 1 {
+            self.stats.cover(CoveragePoint::PairStored);
         }
-        Ok(End::Done)
+        Ok(StepResult::Done)
     }
 
-    fn store(
+    fn worker_store(
         &mut self,
         index: usize,
         step: Step,
-        spot: Spot,
+        address: Address,
         value: impl Fn(u8) -> u8,
-    ) -> Result<End, Violation> {
-        if !self.open(index, step, spot, Access::Write)? {
-            return Ok(End::Waits);
+    ) -> Result<StepResult, Violation> {
+        if !self.ensure_access(index, step, address, Access::Write)? {
+            return Ok(StepResult::Blocked);
         }
         let is_add = matches!(step, Step::Add(..));
-        if is_add && self.load(index, step, spot)?.is_none() {
-            return Ok(End::Waits);
+        if is_add && self.worker_load(index, step, address)?.is_none() {
+            return Ok(StepResult::Blocked);
         }
-        self.watch_access(index, spot, true)?;
-        let station = &self.team.life.stations[self.team.life.workers[index].station];
-        let value = value(station.memory.load(spot)?);
-        station.memory.store(spot, value)?;
-        self.team.life.oracles.values.stored(spot, value);
-        if self.team.life.is_logged {
-            let who = (index, self.team.life.workers[index].interval);
-            self.team.logs.stores.stored(who, (spot, value));
+        self.detect_race(index, address, true)?;
+        let station = &self.team.epoch.stations[self.team.epoch.workers[index].station];
+        let value = value(station.memory.load(address)?);
+        station.memory.store(address, value)?;
+        self.team.epoch.oracles.values.stored(address, value);
+        if self.team.epoch.is_logged {
+            let worker_interval = (index, self.team.epoch.workers[index].interval);
+            self.team
+                .message_logs
+                .stores
+                .stored(worker_interval, (address, value));
         }
-        Ok(End::Done)
+        Ok(StepResult::Done)
     }
 
     /// Tells the detector of races.
-    fn watch_access(&mut self, index: usize, spot: Spot, stores: bool) -> Result<(), Violation> {
-        let access = races::Access {
+    fn detect_race(
+        &mut self,
+        index: usize,
+        address: Address,
+        is_store: bool,
+    ) -> Result<(), Violation> {
+        let access = race_detector::Access {
             worker: index,
-            interval: self.team.life.workers[index].interval,
-            stores,
+            interval: self.team.epoch.workers[index].interval,
+            is_store,
         };
-        let (region, page) = self.plan.team.place(spot.page);
-        let offset = u64::from(page) * plurix_wire::PAGE_BYTES as u64 + u64::from(spot.at);
-        self.team.life.oracles.planted.accessed(access, spot);
-        let race = self.team.life.races.access(access, spot, (region, offset));
+        let (region, page) = self.plan.team.locate(address.page);
+        let offset = u64::from(page) * plurix_wire::PAGE_BYTES as u64 + u64::from(address.offset);
+        self.team
+            .epoch
+            .oracles
+            .injected_race
+            .accessed(access, address);
+        let race = self
+            .team
+            .epoch
+            .race_detector
+            .access(access, address, (region, offset));
         if let Some(race) = race {
             self.note(format_args!("RACE {race}"));
-            self.team.life.oracles.planted.reported(&race)?;
-            self.tally.mark(Mark::RaceNamed);
+            self.team.epoch.oracles.injected_race.reported(&race)?;
+            self.stats.cover(CoveragePoint::RaceDetected);
         }
         Ok(())
     }
 
     /// Of bytes that are raced for, anything may be found.
-    fn is_judged(&self, spot: Spot) -> bool {
-        self.team.scripts.race.is_none_or(|race| race.spot != spot)
+    fn has_defined_value(&self, address: Address) -> bool {
+        self.team
+            .scripts
+            .race
+            .is_none_or(|race| race.address != address)
     }
 
-    fn acquire(&mut self, index: usize, step: Step, lock: SyncId) -> Result<End, Violation> {
-        if !self.ask(index, step, |peer| peer.acquire(lock))? {
-            return Ok(End::Waits);
+    fn acquire_lock(
+        &mut self,
+        index: usize,
+        step: Step,
+        lock: SyncId,
+    ) -> Result<StepResult, Violation> {
+        if !self.call_peer(index, step, |peer| peer.acquire(lock))? {
+            return Ok(StepResult::Blocked);
         }
-        self.has_lock(index, lock).map(|()| End::Done)
+        self.record_acquire(index, lock).map(|()| StepResult::Done)
     }
 
-    pub(super) fn has_lock(&mut self, index: usize, lock: SyncId) -> Result<(), Violation> {
-        self.team.life.workers[index].held.push(lock);
-        self.team.life.races.acquire(index, lock);
-        self.team.life.oracles.locks.acquired(index, lock)
+    pub(super) fn record_acquire(&mut self, index: usize, lock: SyncId) -> Result<(), Violation> {
+        self.team.epoch.workers[index].held.push(lock);
+        self.team.epoch.race_detector.acquire(index, lock);
+        self.team.epoch.oracles.locks.acquired(index, lock)
     }
 
-    fn give_back(&mut self, index: usize, step: Step, lock: SyncId) -> Result<End, Violation> {
-        self.gives_back(index, lock);
-        self.ask(index, step, |peer| peer.unlock(lock))?;
-        Ok(End::Wakes)
+    fn release_lock(
+        &mut self,
+        index: usize,
+        step: Step,
+        lock: SyncId,
+    ) -> Result<StepResult, Violation> {
+        self.record_release(index, lock);
+        self.call_peer(index, step, |peer| peer.unlock(lock))?;
+        Ok(StepResult::DoneAndWake)
     }
 
-    pub(super) fn gives_back(&mut self, index: usize, lock: SyncId) {
-        let held = &mut self.team.life.workers[index].held;
+    pub(super) fn record_release(&mut self, index: usize, lock: SyncId) {
+        let held = &mut self.team.epoch.workers[index].held;
         held.retain(|held| *held != lock);
-        self.team.life.oracles.locks.released(lock);
-        self.team.life.races.release(index, lock);
+        self.team.epoch.oracles.locks.released(lock);
+        self.team.epoch.race_detector.release(index, lock);
     }
 
-    fn raise(&mut self, index: usize, step: Step, flag: SyncId) -> Result<End, Violation> {
-        self.raises(index, flag);
-        self.ask(index, step, |peer| peer.raise(flag, 1))?;
-        Ok(End::Wakes)
+    fn set_flag(
+        &mut self,
+        index: usize,
+        step: Step,
+        flag: SyncId,
+    ) -> Result<StepResult, Violation> {
+        self.record_flag_set(index, flag);
+        self.call_peer(index, step, |peer| peer.set_flag(flag, 1))?;
+        Ok(StepResult::DoneAndWake)
     }
 
-    pub(super) fn raises(&mut self, index: usize, flag: SyncId) {
-        self.team.life.races.release(index, flag);
-        self.team.life.oracles.flags.insert(flag, 1);
+    pub(super) fn record_flag_set(&mut self, index: usize, flag: SyncId) {
+        self.team.epoch.race_detector.release(index, flag);
+        self.team.epoch.oracles.flags.insert(flag, 1);
     }
 
-    fn wait(&mut self, index: usize, step: Step, flag: SyncId) -> Result<End, Violation> {
-        if !self.ask(index, step, |peer| peer.is_raised(flag, 1))? {
-            return Ok(End::Waits);
+    fn wait_flag(
+        &mut self,
+        index: usize,
+        step: Step,
+        flag: SyncId,
+    ) -> Result<StepResult, Violation> {
+        if !self.call_peer(index, step, |peer| peer.poll_flag(flag, 1))? {
+            return Ok(StepResult::Blocked);
         }
-        self.sees_flag(index, flag);
-        Ok(End::Done)
+        self.record_flag_seen(index, flag);
+        Ok(StepResult::Done)
     }
 
-    pub(super) fn sees_flag(&mut self, index: usize, flag: SyncId) {
-        self.team.life.races.acquire(index, flag);
-        self.tally.mark(Mark::FlagSeen);
+    pub(super) fn record_flag_seen(&mut self, index: usize, flag: SyncId) {
+        self.team.epoch.race_detector.acquire(index, flag);
+        self.stats.cover(CoveragePoint::FlagSeen);
     }
 
-    fn count(
+    fn fetch_add(
         &mut self,
         index: usize,
         step: Step,
         counter: SyncId,
         value: u64,
-    ) -> Result<End, Violation> {
-        let ticket = match self.team.life.workers[index].ticket {
+    ) -> Result<StepResult, Violation> {
+        let ticket = match self.team.epoch.workers[index].ticket {
             Some(ticket) => ticket,
-            None => self.ask(index, step, |peer| peer.add(counter, value))?,
+            None => self.call_peer(index, step, |peer| peer.add(counter, value))?,
         };
-        let before = self.ask(index, step, |peer| Ok(peer.before(ticket)))?;
-        self.team.life.workers[index].ticket = before.is_none().then_some(ticket);
+        let before = self.call_peer(index, step, |peer| Ok(peer.take_previous_value(ticket)))?;
+        self.team.epoch.workers[index].ticket = before.is_none().then_some(ticket);
         let Some(before) = before else {
-            return Ok(End::Waits);
+            return Ok(StepResult::Blocked);
         };
         self.team
-            .life
+            .epoch
             .oracles
             .counters
             .added(counter, before, value);
-        Ok(End::Done)
+        Ok(StepResult::Done)
     }
 
     /// A worker has come to the end of its interval; the last one of a station makes it arrive.
-    pub(super) fn come_to_barrier(&mut self, index: usize) -> Result<(), Violation> {
-        let worker = &mut self.team.life.workers[index];
+    pub(super) fn arrive_at_barrier(&mut self, index: usize) -> Result<(), Violation> {
+        let worker = &mut self.team.epoch.workers[index];
         demand!(worker.held.is_empty(), "{worker} at a barrier");
         worker.state = State::AtBarrier;
         let (station, interval) = (worker.station, worker.interval);
-        if self.team.life.oracles.barriers.arrived(index) {
-            self.team.life.races.barrier();
-            if !self.plan.team.lines.phase_ends.is_empty() {
-                let snapshot = self.team.life.oracles.snapshot();
-                self.team.lines.model.barrier(snapshot);
+        if self.team.epoch.oracles.barriers.arrived(index) {
+            self.team.epoch.race_detector.barrier();
+            if !self.plan.team.checkpoints.phase_ends.is_empty() {
+                let snapshot = self.team.epoch.oracles.snapshot();
+                self.team.checkpoints.model.on_barrier(snapshot);
             }
         }
         let mut others = self
             .team
-            .life
+            .epoch
             .workers
             .iter()
             .filter(|w| w.station == station);
@@ -480,12 +532,12 @@ impl World {
         self.note(format_args!(
             "station {station} is at the barrier of interval {interval}"
         ));
-        let brings = self.team.scripts.brings[interval][station].clone();
-        let boundary = self.boundary(station, interval);
-        let arrived = self.team.life.stations[station]
+        let contribution = self.team.scripts.contributions[interval][station].clone();
+        let kind = self.barrier_kind(station, interval);
+        let arrived = self.team.epoch.stations[station]
             .peer
-            .arrive(brings, boundary);
-        honest(arrived, format_args!("station {station} may not arrive"))?;
+            .arrive(contribution, kind);
+        expect_accepted(arrived, format_args!("station {station} may not arrive"))?;
         self.flush_peer(station)
     }
 }

@@ -12,11 +12,11 @@ mod scripts;
 use std::ops::Range;
 
 use plurix_protocol::Span;
-use plurix_wire::{LINE_BYTES, LINES_PER_PAGE, PAGE_BYTES, PageNumber};
+use plurix_wire::{CACHE_LINE_BYTES, CACHE_LINES_PER_PAGE, PAGE_BYTES, PageNumber};
 
 use crate::plan::Workload;
 use crate::random::Random;
-pub(crate) use scripts::Kind;
+pub(crate) use scripts::ScriptKind;
 
 /// Bytes of a register.
 pub(crate) const REGISTER_BYTES: u64 = 8;
@@ -31,17 +31,17 @@ pub(crate) enum Step {
     /// Reads a register and writes a new value.
     Modify(u64),
     /// Opens a register for writing and writes what is there.
-    Silent(u64),
+    SilentStore(u64),
     /// Writes a new value into a register, then the old one again.
-    Restored(u64),
+    WriteAndRestore(u64),
     /// Overwrites a range without reading it.
-    Blind(Range<u64>),
+    BlindWrite(Range<u64>),
     /// Adds to the number in a register.
     Add(u64, i64),
     /// Adds the number in a register to the total of this attempt.
-    Tally(u64),
+    AddToTotal(u64),
     /// The total must be that of all accounts.
-    Balanced,
+    CheckTotal,
     /// Does nothing for a while.
     Think(Span),
     /// Asks for so many pages from one on.
@@ -62,7 +62,7 @@ pub(crate) struct Author {
 /// One transaction; run again with new values when it is refused.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Script {
-    pub(crate) kind: Kind,
+    pub(crate) kind: ScriptKind,
     pub(crate) steps: Vec<Step>,
     /// The program changes its mind at the end.
     pub(crate) abort: bool,
@@ -70,7 +70,7 @@ pub(crate) struct Script {
 
 impl Script {
     pub(crate) fn draw(workload: &Workload, author: Author, random: &mut Random) -> Self {
-        if let Some(heap) = workload.shared_out {
+        if let Some(heap) = workload.partitioned_heap {
             return Self {
                 steps: heap.steps(author, random),
                 ..Self::default()
@@ -78,7 +78,7 @@ impl Script {
         }
         let weights: Vec<u64> = workload.scripts.iter().map(|(_, weight)| *weight).collect();
         let chosen = workload.scripts.get(random.weighted(&weights));
-        let kind = chosen.map_or(Kind::default(), |(kind, _)| *kind);
+        let kind = chosen.map_or(ScriptKind::default(), |(kind, _)| *kind);
         Self {
             kind,
             steps: kind.steps(workload, author, random),
@@ -88,21 +88,21 @@ impl Script {
 
     /// One increment, for the time after the faults: everybody must get it done. Who never writes
     /// reads.
-    pub(crate) fn duty(workload: &Workload, author: Author, random: &mut Random) -> Self {
-        let at = register(workload, random);
+    pub(crate) fn liveness_probe(workload: &Workload, author: Author, random: &mut Random) -> Self {
+        let at = random_register(workload, random);
         let step = match author.writes {
             true => Step::Modify(at),
             false => Step::Read(at..at + REGISTER_BYTES),
         };
         Self {
-            kind: Kind::Registers,
+            kind: ScriptKind::Registers,
             steps: vec![step],
             abort: false,
         }
     }
 }
 
-fn step(workload: &Workload, read_only: bool, random: &mut Random) -> Step {
+fn random_step(workload: &Workload, read_only: bool, random: &mut Random) -> Step {
     let writes = if read_only { 0 } else { 1 };
     let weights = [
         workload.read,
@@ -114,24 +114,24 @@ fn step(workload: &Workload, read_only: bool, random: &mut Random) -> Step {
     ];
     match random.weighted(&weights) {
         1 => Step::Think(random.micros(workload.think_us.clone())),
-        2 => Step::Modify(register(workload, random)),
-        3 => Step::Silent(register(workload, random)),
-        4 => Step::Restored(register(workload, random)),
-        5 => Step::Blind(range(workload, random)),
-        _ => Step::Read(range(workload, random)),
+        2 => Step::Modify(random_register(workload, random)),
+        3 => Step::SilentStore(random_register(workload, random)),
+        4 => Step::WriteAndRestore(random_register(workload, random)),
+        5 => Step::BlindWrite(random_range(workload, random)),
+        _ => Step::Read(random_range(workload, random)),
     }
 }
 
-fn register(workload: &Workload, random: &mut Random) -> u64 {
+fn random_register(workload: &Workload, random: &mut Random) -> u64 {
     let page = random.below(workload.pages) * PAGE_BYTES as u64;
-    let spread = LINES_PER_PAGE as u64 / workload.lines;
-    let line = random.below(workload.lines) * spread * LINE_BYTES as u64;
+    let spread = CACHE_LINES_PER_PAGE as u64 / workload.lines;
+    let line = random.below(workload.lines) * spread * CACHE_LINE_BYTES as u64;
     page + line + random.below(workload.registers) * REGISTER_BYTES
 }
 
 /// A register, or sometimes a longer range that begins there and may leave its page.
-fn range(workload: &Workload, random: &mut Random) -> Range<u64> {
-    let start = register(workload, random);
+fn random_range(workload: &Workload, random: &mut Random) -> Range<u64> {
+    let start = random_register(workload, random);
     if random.chance(70) {
         return start..start + REGISTER_BYTES;
     }
@@ -146,7 +146,7 @@ fn range(workload: &Workload, random: &mut Random) -> Range<u64> {
 }
 
 /// The value that a step writes: unique in the run.
-pub(crate) fn value(member: usize, attempt: u64, step: usize) -> [u8; 8] {
+pub(crate) fn unique_value(member: usize, attempt: u64, step: usize) -> [u8; 8] {
     let number = (member as u64 + 1) << 48 | attempt << 8 | step as u64;
     number.to_le_bytes()
 }

@@ -1,24 +1,24 @@
 //! The kinds of scripts, each a small program of its own. A seed runs a few of them side by side.
 
-use plurix_wire::{LINE_BYTES, LINES_PER_PAGE, PAGE_BYTES};
+use plurix_wire::{CACHE_LINE_BYTES, CACHE_LINES_PER_PAGE, PAGE_BYTES};
 
-use super::{Author, REGISTER_BYTES, Step, range, register, step};
-use crate::named::named;
+use super::{Author, REGISTER_BYTES, Step, random_range, random_register, random_step};
+use crate::named_enum::named;
 use crate::plan::Workload;
 use crate::random::Random;
 
 /// Where the accounts begin, the counter is, each station has a line, and few lines are overwritten.
-const BANK_AT: u64 = 44 * PAGE_BYTES as u64;
-const COUNTER_AT: u64 = 56 * PAGE_BYTES as u64;
-const LINES_AT: u64 = 57 * PAGE_BYTES as u64;
-const BLIND_AT: u64 = 58 * PAGE_BYTES as u64;
+const BANK_OFFSET: u64 = 44 * PAGE_BYTES as u64;
+const COUNTER_OFFSET: u64 = 56 * PAGE_BYTES as u64;
+const STATION_LINES_OFFSET: u64 = 57 * PAGE_BYTES as u64;
+const BLIND_OFFSET: u64 = 58 * PAGE_BYTES as u64;
 /// The lines that blind writers share.
 const BLIND_LINES: u64 = 3;
 
 named! {
 /// A kind of script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub(crate) enum Kind {
+pub(crate) enum ScriptKind {
     ALL {
         /// Anything on random registers.
         #[default]
@@ -41,7 +41,7 @@ pub(crate) enum Kind {
 }
 }
 
-impl Kind {
+impl ScriptKind {
     /// Whether every value in whole registers tells who wrote it.
     pub(crate) fn writes_unique_values(self) -> bool {
         !matches!(self, Self::Bank | Self::BlindLines | Self::HotCounter)
@@ -59,26 +59,28 @@ impl Kind {
             Self::Registers => {
                 let read_only = !writes || random.chance(workload.read_only_percent);
                 let count = random.within(1..workload.steps_max + 1);
-                let steps = (0..count).map(|_| step(workload, read_only, random));
+                let steps = (0..count).map(|_| random_step(workload, read_only, random));
                 steps.collect()
             }
             Self::Bank if writes && random.chance(60) => transfers(workload, random),
             Self::Bank => audit(workload, random),
             Self::LongReaders if writes && index % 2 == 1 => {
-                vec![Step::Modify(register(workload, random))]
+                vec![Step::Modify(random_register(workload, random))]
             }
             Self::LongReaders => reads(workload, 60, workload.think, random),
-            Self::BlindLines if writes => blind(random),
+            Self::BlindLines if writes => blind_writes(random),
             Self::BlindLines => (0..BLIND_LINES)
-                .map(|line| Step::Read(line_at(line)))
+                .map(|line| Step::Read(blind_cache_line(line)))
                 .collect(),
-            Self::SilentStores if writes => silent(workload, random),
-            Self::MergingWriters if writes => own_line(index, random),
-            Self::MergingWriters => vec![Step::Read(LINES_AT..LINES_AT + PAGE_BYTES as u64)],
-            Self::HotCounter if writes => vec![Step::Add(COUNTER_AT, 1)],
-            Self::HotCounter => vec![Step::Read(COUNTER_AT..COUNTER_AT + REGISTER_BYTES)],
+            Self::SilentStores if writes => silent_stores(workload, random),
+            Self::MergingWriters if writes => write_own_cache_line(index, random),
+            Self::MergingWriters => vec![Step::Read(
+                STATION_LINES_OFFSET..STATION_LINES_OFFSET + PAGE_BYTES as u64,
+            )],
+            Self::HotCounter if writes => vec![Step::Add(COUNTER_OFFSET, 1)],
+            Self::HotCounter => vec![Step::Read(COUNTER_OFFSET..COUNTER_OFFSET + REGISTER_BYTES)],
             Self::ReadMostly if writes && random.chance(10) => {
-                vec![Step::Modify(register(workload, random))]
+                vec![Step::Modify(random_register(workload, random))]
             }
             Self::SilentStores | Self::ReadMostly => reads(workload, 10, 0, random),
         }
@@ -86,7 +88,7 @@ impl Kind {
 }
 
 fn account(workload: &Workload, number: u64) -> u64 {
-    BANK_AT + number * workload.account_stride
+    BANK_OFFSET + number * workload.account_stride
 }
 
 /// Moves money between pairs of accounts; sometimes looks at all of them afterwards.
@@ -111,10 +113,10 @@ fn audit(workload: &Workload, random: &mut Random) -> Vec<Step> {
     let think = if random.chance(30) { workload.think } else { 0 };
     let mut steps = Vec::new();
     for number in 0..workload.accounts {
-        steps.push(Step::Tally(account(workload, number)));
+        steps.push(Step::AddToTotal(account(workload, number)));
         steps.extend(pause(workload, think, random));
     }
-    steps.push(Step::Balanced);
+    steps.push(Step::CheckTotal);
     steps
 }
 
@@ -124,37 +126,37 @@ fn pause(workload: &Workload, weight: u64, random: &mut Random) -> Option<Step> 
     thinks.then(|| Step::Think(random.micros(workload.think_us.clone())))
 }
 
-fn reads(workload: &Workload, most: u64, think: u64, random: &mut Random) -> Vec<Step> {
+fn reads(workload: &Workload, max_reads: u64, think: u64, random: &mut Random) -> Vec<Step> {
     let mut steps = Vec::new();
-    for _ in 0..random.within(1..most + 1) {
-        steps.push(Step::Read(range(workload, random)));
+    for _ in 0..random.within(1..max_reads + 1) {
+        steps.push(Step::Read(random_range(workload, random)));
         steps.extend(pause(workload, think, random));
     }
     steps
 }
 
-fn line_at(line: u64) -> std::ops::Range<u64> {
-    let at = BLIND_AT + line * LINE_BYTES as u64;
-    at..at + LINE_BYTES as u64
+fn blind_cache_line(line: u64) -> std::ops::Range<u64> {
+    let at = BLIND_OFFSET + line * CACHE_LINE_BYTES as u64;
+    at..at + CACHE_LINE_BYTES as u64
 }
 
 /// Overwrites parts of the lines, whoever else does.
-fn blind(random: &mut Random) -> Vec<Step> {
-    let end = BLIND_LINES * LINE_BYTES as u64;
+fn blind_writes(random: &mut Random) -> Vec<Step> {
+    let end = BLIND_LINES * CACHE_LINE_BYTES as u64;
     let one = |random: &mut Random| {
         let from = random.below(end);
         let to = random.within(from + 1..end + 1);
-        Step::Blind(BLIND_AT + from..BLIND_AT + to)
+        Step::BlindWrite(BLIND_OFFSET + from..BLIND_OFFSET + to)
     };
     (0..random.within(1..4)).map(|_| one(random)).collect()
 }
 
-fn silent(workload: &Workload, random: &mut Random) -> Vec<Step> {
+fn silent_stores(workload: &Workload, random: &mut Random) -> Vec<Step> {
     let one = |random: &mut Random| {
-        let at = register(workload, random);
+        let at = random_register(workload, random);
         match random.below(10) {
-            0..6 => Step::Silent(at),
-            6..8 => Step::Restored(at),
+            0..6 => Step::SilentStore(at),
+            6..8 => Step::WriteAndRestore(at),
             8 => Step::Read(at..at + REGISTER_BYTES),
             _ => Step::Modify(at),
         }
@@ -163,15 +165,15 @@ fn silent(workload: &Workload, random: &mut Random) -> Vec<Step> {
 }
 
 /// Writes into the station's own line.
-fn own_line(index: usize, random: &mut Random) -> Vec<Step> {
-    let line = index as u64 % LINES_PER_PAGE as u64;
-    let at = LINES_AT + line * LINE_BYTES as u64;
-    let registers = LINE_BYTES as u64 / REGISTER_BYTES;
+fn write_own_cache_line(index: usize, random: &mut Random) -> Vec<Step> {
+    let line = index as u64 % CACHE_LINES_PER_PAGE as u64;
+    let at = STATION_LINES_OFFSET + line * CACHE_LINE_BYTES as u64;
+    let registers = CACHE_LINE_BYTES as u64 / REGISTER_BYTES;
     let one = |random: &mut Random| {
         let at = at + random.below(registers) * REGISTER_BYTES;
         match random.chance(70) {
             true => Step::Modify(at),
-            false => Step::Blind(at..at + REGISTER_BYTES),
+            false => Step::BlindWrite(at..at + REGISTER_BYTES),
         }
     };
     (0..random.within(1..4)).map(|_| one(random)).collect()

@@ -12,16 +12,16 @@ use std::sync::RwLock;
 
 use plurix_wire::PageNumber;
 
+use crate::checkpoint_file::format::Entry;
+use crate::checkpoint_file::locations::Locations;
+use crate::checkpoint_file::reader::CheckpointFile;
+use crate::checkpoint_file::writer::CheckpointFileWriter;
 use crate::disk::Files;
 use crate::error::CheckpointError;
-use crate::image::format::Entry;
-use crate::image::locations::Locations;
-use crate::image::reader::Image;
-use crate::image::writer::ImageWriter;
-use crate::manifest::{ImageRecord, Manifest};
+use crate::manifest::{FileRecord, Manifest};
 
 /// Images of a chain beyond which the smallest are merged.
-const IMAGES_MAX: usize = 32;
+const FILES_MAX: usize = 32;
 /// Pages that a chain may have beyond twice those of the heap.
 const SLACK_PAGES: u64 = 4096;
 /// Bytes that an image may have beyond four times those of its live pages.
@@ -30,9 +30,9 @@ const SLACK_BYTES: u64 = 16 << 20;
 const BUDGET_PAGES: u64 = 1024;
 
 /// Carries pages into the image being written; returns how many.
-pub(super) fn carry(
+pub(super) fn compact(
     files: &mut dyn Files,
-    writer: &mut ImageWriter,
+    writer: &mut CheckpointFileWriter,
     manifest: &Manifest,
     locations: &RwLock<Locations>,
 ) -> Result<u64, CheckpointError> {
@@ -40,77 +40,82 @@ pub(super) fn carry(
     let Some(newest) = manifest.checkpoints.last() else {
         return Ok(0);
     };
-    let mut chain: Vec<Link<'_>> = {
+    let mut chain: Vec<FileUsage<'_>> = {
         let locations = locations.read().expect("nothing panics while it is held");
-        let records = newest.images.iter().filter_map(|id| manifest.image(*id));
+        let records = newest.files.iter().filter_map(|id| manifest.file(*id));
         records
-            .map(|image| Link {
-                image,
-                live: locations.live_in(image.id),
-                live_bytes: locations.live_bytes_in(image.id),
+            .map(|file| FileUsage {
+                file,
+                live_pages: locations.live_pages_in(file.id),
+                live_bytes: locations.live_bytes_in(file.id),
             })
             .collect()
     };
-    let changed: Vec<PageNumber> = writer.sorted().iter().map(|entry| entry.page).collect();
+    let changed: Vec<PageNumber> = writer
+        .sorted_entries()
+        .iter()
+        .map(|entry| entry.page)
+        .collect();
     let mut budget = 2 * changed.len() as u64 + BUDGET_PAGES;
-    let mut carried = 0;
-    while let Some(victim) = victim(&chain) {
-        let link = chain.remove(victim);
-        let image = Image::open(directory, manifest.cluster, link.image)?;
-        let entries = live_entries(&image, locations, &changed)?;
+    let mut compacted = 0;
+    while let Some(victim) = pick_victim(&chain) {
+        let usage = chain.remove(victim);
+        let file = CheckpointFile::open(directory, manifest.cluster, usage.file)?;
+        let entries = live_entries(&file, locations, &changed)?;
         for entry in entries.iter().take(budget as usize) {
-            writer.blob(files, entry.page, entry.blob.codec, &image.blob(entry)?)?;
+            writer.write_blob(files, entry.page, entry.blob.codec, &file.blob(entry)?)?;
         }
-        carried += budget.min(entries.len() as u64);
+        compacted += budget.min(entries.len() as u64);
         let Some(rest) = budget.checked_sub(entries.len() as u64) else {
             break;
         };
         budget = rest;
     }
-    Ok(carried)
+    Ok(compacted)
 }
 
 /// An image of the chain, and how many pages it serves.
-struct Link<'a> {
-    image: &'a ImageRecord,
-    live: u64,
+struct FileUsage<'a> {
+    file: &'a FileRecord,
+    live_pages: u64,
     live_bytes: u64,
 }
 
 /// The image to be emptied next, by its place in the chain.
-fn victim(chain: &[Link<'_>]) -> Option<usize> {
-    let all: u64 = chain.iter().map(|link| link.image.entries).sum();
-    let live: u64 = chain.iter().map(|link| link.live).sum();
-    let places = 0..chain.len();
-    if all > 2 * live + SLACK_PAGES {
+fn pick_victim(chain: &[FileUsage<'_>]) -> Option<usize> {
+    let total_pages: u64 = chain.iter().map(|usage| usage.file.entries).sum();
+    let live_pages: u64 = chain.iter().map(|usage| usage.live_pages).sum();
+    let indices = 0..chain.len();
+    if total_pages > 2 * live_pages + SLACK_PAGES {
         // The smallest share of live pages; shares are compared without dividing.
-        let by_share = |a: &usize, b: &usize| {
+        let by_live_ratio = |a: &usize, b: &usize| {
             let (a, b) = (&chain[*a], &chain[*b]);
-            (a.live * b.image.entries).cmp(&(b.live * a.image.entries))
+            (a.live_pages * b.file.entries).cmp(&(b.live_pages * a.file.entries))
         };
-        return places.min_by(by_share);
+        return indices.min_by(by_live_ratio);
     }
-    let is_mostly_dead = |link: &Link<'_>| link.image.bytes > 4 * link.live_bytes + SLACK_BYTES;
-    if let Some(place) = chain.iter().position(is_mostly_dead) {
-        return Some(place);
+    let is_mostly_dead =
+        |usage: &FileUsage<'_>| usage.file.bytes > 4 * usage.live_bytes + SLACK_BYTES;
+    if let Some(index) = chain.iter().position(is_mostly_dead) {
+        return Some(index);
     }
     // The image being written is one more.
-    (chain.len() >= IMAGES_MAX)
-        .then(|| places.min_by_key(|at| chain[*at].live))
+    (chain.len() >= FILES_MAX)
+        .then(|| indices.min_by_key(|index| chain[*index].live_pages))
         .flatten()
 }
 
 /// The pages that `image` serves and that did not change.
 fn live_entries(
-    image: &Image<'_>,
+    file: &CheckpointFile<'_>,
     locations: &RwLock<Locations>,
     changed: &[PageNumber],
 ) -> Result<Vec<Entry>, CheckpointError> {
-    let mut entries = image.entries()?;
+    let mut entries = file.entries()?;
     let locations = locations.read().expect("nothing panics while it is held");
     entries.retain(|entry| {
         let served_by = locations.get(entry.page).map(|(id, _)| id);
-        served_by == Some(image.footer.id) && changed.binary_search(&entry.page).is_err()
+        served_by == Some(file.footer.id) && changed.binary_search(&entry.page).is_err()
     });
     Ok(entries)
 }
@@ -121,8 +126,8 @@ mod tests {
 
     use super::*;
 
-    fn record(id: u32, entries: u64) -> ImageRecord {
-        ImageRecord {
+    fn record(id: u32, entries: u64) -> FileRecord {
+        FileRecord {
             id: CheckpointId(id),
             bytes: 0,
             entries,
@@ -132,50 +137,50 @@ mod tests {
     }
 
     #[test]
-    fn the_emptiest_image_goes_first_once_half_of_the_chain_is_dead() {
+    fn picks_emptiest_file_once_half_the_chain_is_dead() {
         let records = [record(1, 20_000), record(2, 10_000), record(3, 100)];
-        let chain = |live: [u64; 3]| -> Vec<Link<'_>> {
-            let links = records.iter().zip(live);
-            links
-                .map(|(image, live)| Link {
-                    image,
-                    live,
+        let chain = |live_pages: [u64; 3]| -> Vec<FileUsage<'_>> {
+            let usages = records.iter().zip(live_pages);
+            usages
+                .map(|(file, live_pages)| FileUsage {
+                    file,
+                    live_pages,
                     live_bytes: 0,
                 })
                 .collect()
         };
-        assert_eq!(victim(&chain([20_000, 10_000, 100])), None);
-        assert_eq!(victim(&chain([12_000, 1_000, 50])), None);
-        assert_eq!(victim(&chain([9_000, 1_000, 50])), Some(1));
-        assert_eq!(victim(&chain([0, 1_000, 50])), Some(0));
+        assert_eq!(pick_victim(&chain([20_000, 10_000, 100])), None);
+        assert_eq!(pick_victim(&chain([12_000, 1_000, 50])), None);
+        assert_eq!(pick_victim(&chain([9_000, 1_000, 50])), Some(1));
+        assert_eq!(pick_victim(&chain([0, 1_000, 50])), Some(0));
     }
 
     #[test]
-    fn an_image_whose_pages_were_discarded_is_emptied() {
+    fn picks_file_whose_pages_were_discarded() {
         let (mut old, mut zeros) = (record(1, 100_000), record(2, 100_000));
         (old.bytes, zeros.bytes) = (400 << 20, 2 << 20);
-        let link = |image, live, live_bytes| Link {
-            image,
-            live,
+        let usage = |file, live_pages, live_bytes| FileUsage {
+            file,
+            live_pages,
             live_bytes,
         };
-        let chain = [link(&old, 10, 40 << 10), link(&zeros, 100_000, 2 << 20)];
-        assert_eq!(victim(&chain), Some(0));
-        assert_eq!(victim(&chain[1..]), None);
+        let chain = [usage(&old, 10, 40 << 10), usage(&zeros, 100_000, 2 << 20)];
+        assert_eq!(pick_victim(&chain), Some(0));
+        assert_eq!(pick_victim(&chain[1..]), None);
     }
 
     #[test]
-    fn the_smallest_goes_when_there_are_too_many() {
-        let records: Vec<_> = (1..=IMAGES_MAX as u32).map(|id| record(id, 50)).collect();
+    fn picks_smallest_file_when_chain_is_too_long() {
+        let records: Vec<_> = (1..=FILES_MAX as u32).map(|id| record(id, 50)).collect();
         let chain: Vec<_> = records
             .iter()
-            .map(|image| Link {
-                image,
-                live: if image.id.0 == 9 { 3 } else { 50 },
+            .map(|file| FileUsage {
+                file,
+                live_pages: if file.id.0 == 9 { 3 } else { 50 },
                 live_bytes: 0,
             })
             .collect();
-        assert_eq!(victim(&chain), Some(8));
-        assert_eq!(victim(&chain[1..]), None);
+        assert_eq!(pick_victim(&chain), Some(8));
+        assert_eq!(pick_victim(&chain[1..]), None);
     }
 }

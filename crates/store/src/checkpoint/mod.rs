@@ -13,41 +13,41 @@
 //! and nothing is removed that one of the two newest checkpoints needs, the log behind them included.
 
 mod compaction;
-mod fold;
-mod go_back;
+mod from_wal;
+mod jobs;
 mod prune;
 mod restore;
-mod steps;
+mod rollback;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
-use plurix_wire::record::Stamp;
+use plurix_wire::wal_record::Stamp;
 use plurix_wire::{
     CheckpointId, CheckpointStrategy, ClusterId, Compression, PAGE_BYTES, PageBytes, PageNumber,
 };
 
+use crate::checkpoint_file::locations::Locations;
+use crate::checkpoint_file::reader;
+use crate::checkpoint_file::writer::CheckpointFileWriter;
 use crate::disk::{Directory, Disk};
 use crate::error::{CheckpointError, FileError, UnreadablePage};
-use crate::image::locations::Locations;
-use crate::image::reader;
-use crate::image::writer::ImageWriter;
-use crate::manifest::{Checkpoint, Manifest, Position};
+use crate::manifest::{Checkpoint, LogPosition, Manifest};
 use crate::options::Options;
-pub(crate) use go_back::create_segment;
+use jobs::CompletedFile;
+pub(crate) use jobs::run;
 pub use prune::{Pruned, prune};
-pub use restore::{Base, PassedOver};
+pub use restore::{RecoveryBase, Skipped};
 pub(crate) use restore::{load, open};
-use steps::Imaged;
-pub(crate) use steps::run;
+pub(crate) use rollback::create_segment;
 
 /// Pages that may wait for the disk.
-const WINDOW_PAGES: u64 = 2048;
+const QUEUED_PAGES_MAX: u64 = 2048;
 
 /// What is to become a checkpoint.
 #[derive(Debug, Clone)]
-pub struct Cut {
+pub struct CheckpointRequest {
     /// The stamp of the newest commit in it.
     pub stamp: Stamp,
     /// What the leader needs beside the pages to go on from there.
@@ -65,12 +65,12 @@ pub type CollectedPage = (PageNumber, Arc<PageBytes>);
 pub(crate) struct Checkpoints {
     cluster: ClusterId,
     /// Pages of the heap.
-    pages: u64,
+    heap_pages: u64,
     keep: usize,
     compression: Compression,
     manifest: Manifest,
     locations: Arc<RwLock<Locations>>,
-    running: Option<Running>,
+    running: Option<ActiveCheckpoint>,
     /// The last one was not taken.
     has_failed: bool,
     /// Jobs that remove garbage, and are not done yet.
@@ -78,11 +78,11 @@ pub(crate) struct Checkpoints {
 }
 
 /// A checkpoint that is being taken.
-struct Running {
-    order: Order,
+struct ActiveCheckpoint {
+    spec: CheckpointSpec,
     state: Vec<u8>,
     sent: u64,
-    progress: Arc<Progress>,
+    progress: Arc<JobState>,
     stage: Stage,
 }
 
@@ -93,52 +93,52 @@ enum Stage {
     /// Its image is being completed.
     Completing,
     /// Its image is on disk; the log through the cut need not be.
-    AwaitingLog(Imaged),
+    AwaitingLog(CompletedFile),
     /// The manifest is being written.
     Publishing,
 }
 
 /// What a checkpoint will be called and where it stands.
 #[derive(Debug, Clone, Copy)]
-struct Order {
+struct CheckpointSpec {
     id: CheckpointId,
     stamp: Stamp,
     strategy: CheckpointStrategy,
     snooped_percent: Option<u8>,
-    position: Position,
+    position: LogPosition,
     /// When it began, since 1970.
-    begun: Duration,
+    started_at: Duration,
 }
 
 /// What the background work shares with those who wait for it. They ask often, and take the lock only
 /// when there is something to take.
 #[derive(Default)]
-struct Progress {
+struct JobState {
     /// Only the background work takes it, for as long as it writes.
-    writer: Mutex<Option<ImageWriter>>,
+    writer: Mutex<Option<CheckpointFileWriter>>,
     /// Pages appended.
     pages: AtomicU64,
     /// A step has failed, and the later ones do nothing.
     has_failed: AtomicBool,
     /// There is an outcome.
     has_outcome: AtomicBool,
-    outcome: Mutex<Option<Result<Done, CheckpointError>>>,
+    outcome: Mutex<Option<Result<StageResult, CheckpointError>>>,
 }
 
 /// A step that the next one waits for.
-enum Done {
-    Imaged(Imaged),
+enum StageResult {
+    FileWritten(CompletedFile),
     Published(Manifest),
 }
 
-impl Progress {
-    fn settle(&self, outcome: Result<Done, CheckpointError>) {
+impl JobState {
+    fn set_outcome(&self, outcome: Result<StageResult, CheckpointError>) {
         *self.outcome() = Some(outcome);
         self.has_outcome.store(true, Ordering::Release);
     }
 
     /// The outcome of the last step that has one, once.
-    fn take_outcome(&self) -> Option<Result<Done, CheckpointError>> {
+    fn take_outcome(&self) -> Option<Result<StageResult, CheckpointError>> {
         if !self.has_outcome.load(Ordering::Acquire) {
             return None;
         }
@@ -146,7 +146,7 @@ impl Progress {
         self.outcome().take()
     }
 
-    fn outcome(&self) -> MutexGuard<'_, Option<Result<Done, CheckpointError>>> {
+    fn outcome(&self) -> MutexGuard<'_, Option<Result<StageResult, CheckpointError>>> {
         self.outcome
             .lock()
             .expect("nothing panics while it is held")
@@ -171,21 +171,21 @@ impl StoredPages {
     ///
     /// # Errors
     /// [`UnreadablePage`] if they are not what was written: see
-    /// [`Store::condemn`](crate::Store::condemn).
+    /// [`Store::mark_damaged`](crate::Store::mark_damaged).
     pub fn read(&self, page: PageNumber) -> Result<Option<Arc<PageBytes>>, UnreadablePage> {
-        let Some((image, entry)) = read(&self.locations).get(page) else {
+        let Some((file_id, entry)) = read_lock(&self.locations).get(page) else {
             return Ok(None);
         };
-        let bytes = reader::read_page(&*self.directory, image, &entry);
+        let bytes = reader::read_page(&*self.directory, file_id, &entry);
         bytes
             .map(Some)
-            .map_err(|source| UnreadablePage { image, source })
+            .map_err(|source| UnreadablePage { file_id, source })
     }
 
     /// The pages that there are, ascending.
     #[must_use]
     pub fn pages(&self) -> Vec<PageNumber> {
-        read(&self.locations).pages().collect()
+        read_lock(&self.locations).pages().collect()
     }
 }
 
@@ -193,8 +193,8 @@ impl Checkpoints {
     pub(crate) fn new(manifest: Manifest, options: &Options) -> Self {
         Self {
             cluster: manifest.cluster,
-            pages: options.heap_bytes / PAGE_BYTES as u64,
-            keep: options.checkpoints_kept.max(2),
+            heap_pages: options.heap_bytes / PAGE_BYTES as u64,
+            keep: options.keep_checkpoints.max(2),
             compression: options.compression,
             manifest,
             locations: Arc::default(),
@@ -233,38 +233,38 @@ impl Checkpoints {
     pub(crate) fn begin(
         &mut self,
         disk: &mut impl Disk,
-        cut: Cut,
-        position: Position,
+        request: CheckpointRequest,
+        position: LogPosition,
     ) -> CheckpointId {
         assert!(self.running.is_none(), "one checkpoint is taken at a time");
         self.manifest.newest_id = self.manifest.newest_id.next();
-        let order = Order {
+        let spec = CheckpointSpec {
             id: self.manifest.newest_id,
-            stamp: cut.stamp,
-            strategy: cut.strategy,
-            snooped_percent: cut.snooped_percent,
+            stamp: request.stamp,
+            strategy: request.strategy,
+            snooped_percent: request.snooped_percent,
             position,
-            begun: disk.directory().now(),
+            started_at: disk.directory().now(),
         };
-        let progress = Arc::<Progress>::default();
-        disk.start(steps::create(
+        let progress = Arc::<JobState>::default();
+        disk.start_job(jobs::create(
             Arc::clone(&progress),
-            order.id,
+            spec.id,
             self.cluster,
             self.compression,
         ));
-        self.running = Some(Running {
-            order,
-            state: cut.state,
+        self.running = Some(ActiveCheckpoint {
+            spec,
+            state: request.state,
             sent: 0,
             progress,
             stage: Stage::Collecting,
         });
-        order.id
+        spec.id
     }
 
     /// How many pages it takes now.
-    pub(crate) fn room(&self) -> usize {
+    pub(crate) fn capacity(&self) -> usize {
         let Some(running) = &self.running else {
             return 0;
         };
@@ -275,7 +275,7 @@ impl Checkpoints {
             return 0;
         }
         let appended = running.progress.pages.load(Ordering::Relaxed);
-        (WINDOW_PAGES - (running.sent - appended)) as usize
+        (QUEUED_PAGES_MAX - (running.sent - appended)) as usize
     }
 
     /// Takes pages as of the cut.
@@ -284,7 +284,7 @@ impl Checkpoints {
         let is_open = matches!(running.stage, Stage::Collecting);
         assert!(is_open, "the last page was announced");
         running.sent += pages.len() as u64;
-        disk.start(steps::append(Arc::clone(&running.progress), pages));
+        disk.start_job(jobs::append(Arc::clone(&running.progress), pages));
     }
 
     /// There are no more pages.
@@ -294,13 +294,14 @@ impl Checkpoints {
         assert!(is_open, "the last page is announced once");
         running.stage = Stage::Completing;
         let newest = self.manifest.checkpoints.last();
-        let fold_from = newest.map_or_else(|| Position::beginning(1), |newest| newest.position);
-        disk.start(steps::complete(
-            steps::Completion {
-                order: running.order,
+        let wal_start =
+            newest.map_or_else(|| LogPosition::segment_start(1), |newest| newest.position);
+        disk.start_job(jobs::complete(
+            jobs::Completion {
+                spec: running.spec,
                 state: std::mem::take(&mut running.state),
                 manifest: self.manifest.clone(),
-                fold_from: (!running.order.strategy.collects_pages()).then_some(fold_from),
+                wal_start: (!running.spec.strategy.collects_pages()).then_some(wal_start),
                 locations: Arc::clone(&self.locations),
             },
             Arc::clone(&running.progress),
@@ -312,14 +313,14 @@ impl Checkpoints {
     pub(crate) fn poll(
         &mut self,
         disk: &mut impl Disk,
-        is_synced: impl Fn(Position) -> bool,
+        is_synced: impl Fn(LogPosition) -> bool,
     ) -> Option<Result<Checkpoint, CheckpointError>> {
-        disk.advance();
+        disk.poll_jobs();
         let running = self.running.as_mut()?;
         match running.progress.take_outcome() {
             None => {}
-            Some(Ok(Done::Imaged(imaged))) => running.stage = Stage::AwaitingLog(imaged),
-            Some(Ok(Done::Published(manifest))) => {
+            Some(Ok(StageResult::FileWritten(file))) => running.stage = Stage::AwaitingLog(file),
+            Some(Ok(StageResult::Published(manifest))) => {
                 (self.running, self.has_failed) = (None, false);
                 self.manifest = manifest;
                 let newest = self.manifest.checkpoints.last();
@@ -331,15 +332,15 @@ impl Checkpoints {
                 return Some(Err(error));
             }
         }
-        if matches!(running.stage, Stage::AwaitingLog(_)) && is_synced(running.order.position) {
+        if matches!(running.stage, Stage::AwaitingLog(_)) && is_synced(running.spec.position) {
             let stage = std::mem::replace(&mut running.stage, Stage::Publishing);
-            let Stage::AwaitingLog(imaged) = stage else {
+            let Stage::AwaitingLog(file) = stage else {
                 unreachable!("matched above");
             };
-            disk.start(steps::publish(
-                steps::Publication {
-                    order: running.order,
-                    imaged,
+            disk.start_job(jobs::publish(
+                jobs::Publication {
+                    spec: running.spec,
+                    file,
                     manifest: self.manifest.clone(),
                     keep: self.keep,
                     locations: Arc::clone(&self.locations),
@@ -351,15 +352,15 @@ impl Checkpoints {
     }
 
     /// Writes down that `image` is damaged, so that no checkpoint made of it is used again.
-    pub(crate) fn condemn(
+    pub(crate) fn mark_damaged(
         &mut self,
         disk: &mut impl Disk,
-        image: CheckpointId,
+        file_id: CheckpointId,
     ) -> Result<(), FileError> {
         disk.drain();
         let mut manifest = self.manifest.clone();
-        let mut images = manifest.images.iter_mut();
-        if let Some(record) = images.find(|record| record.id == image) {
+        let mut files = manifest.files.iter_mut();
+        if let Some(record) = files.find(|record| record.id == file_id) {
             record.damaged = true;
         }
         manifest.write(&*disk.directory())?;
@@ -367,23 +368,23 @@ impl Checkpoints {
         Ok(())
     }
 
-    /// As [`Manifest::log_needed_from`].
-    pub(crate) fn log_needed_from(&self) -> u64 {
-        self.manifest.log_needed_from()
+    /// As [`Manifest::first_needed_segment`].
+    pub(crate) fn first_needed_segment(&self) -> u64 {
+        self.manifest.first_needed_segment()
     }
 
     /// Removes what no checkpoint needs.
     pub(crate) fn remove_garbage(&self, disk: &mut impl Disk) {
-        let remove = steps::remove_garbage(&self.manifest);
+        let remove = jobs::remove_garbage(&self.manifest);
         let removals = Arc::clone(&self.removals);
         removals.fetch_add(1, Ordering::Relaxed);
-        disk.start(Box::new(move |files| {
+        disk.start_job(Box::new(move |files| {
             remove(files);
             removals.fetch_sub(1, Ordering::Release);
         }));
     }
 }
 
-fn read(locations: &RwLock<Locations>) -> RwLockReadGuard<'_, Locations> {
+fn read_lock(locations: &RwLock<Locations>) -> RwLockReadGuard<'_, Locations> {
     locations.read().expect("nothing panics while it is held")
 }

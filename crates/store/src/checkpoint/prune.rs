@@ -2,11 +2,11 @@
 
 use plurix_wire::CheckpointId;
 
-use super::{load, steps};
+use super::{jobs, load};
+use crate::checkpoint_file::format as file_format;
 use crate::directory;
 use crate::disk::{Directory, Disk};
 use crate::error::{CheckpointError, InspectError};
-use crate::image::format as image;
 use crate::manifest::{Checkpoint, Manifest};
 use crate::segment;
 
@@ -16,7 +16,7 @@ pub struct Pruned {
     /// These are no more, oldest first.
     pub removed: Vec<Checkpoint>,
     /// These are left, oldest first.
-    pub left: Vec<Checkpoint>,
+    pub remaining: Vec<Checkpoint>,
     /// Bytes of images and log that were given back.
     pub freed_bytes: u64,
 }
@@ -33,31 +33,32 @@ pub fn prune(disk: &mut impl Disk, keep: usize) -> Result<Pruned, InspectError> 
     let identity = directory::read_identity(directory)?;
     let (before, _) = load(directory, identity.cluster)?;
     let mut manifest = before.clone();
-    manifest.keep(keep.max(2));
-    let bytes = bytes_in(directory);
+    manifest.retain_newest(keep.max(2));
+    let bytes = disk_usage(directory);
     if manifest.checkpoints.len() < before.checkpoints.len() {
         manifest.write(directory).map_err(CheckpointError::from)?;
     }
-    disk.start(steps::remove_garbage(&manifest));
+    disk.start_job(jobs::remove_garbage(&manifest));
     disk.drain();
     Ok(Pruned {
         removed: removed(&before, &manifest),
-        left: manifest.checkpoints,
-        freed_bytes: bytes.saturating_sub(bytes_in(directory)),
+        remaining: manifest.checkpoints,
+        freed_bytes: bytes.saturating_sub(disk_usage(directory)),
     })
 }
 
 fn removed(before: &Manifest, after: &Manifest) -> Vec<Checkpoint> {
-    let is_left = |id: CheckpointId| after.checkpoints.iter().any(|left| left.id == id);
+    let is_retained =
+        |id: CheckpointId| after.checkpoints.iter().any(|remaining| remaining.id == id);
     let all = before.checkpoints.iter();
-    all.filter(|checkpoint| !is_left(checkpoint.id))
+    all.filter(|checkpoint| !is_retained(checkpoint.id))
         .cloned()
         .collect()
 }
 
 /// Bytes of all images and segments, as far as they can be counted.
-fn bytes_in(directory: &dyn Directory) -> u64 {
-    let parents = [image::DIRECTORY, segment::DIRECTORY];
+fn disk_usage(directory: &dyn Directory) -> u64 {
+    let parents = [file_format::DIRECTORY, segment::DIRECTORY];
     let names = parents.iter().flat_map(|parent| {
         let entries = directory.list(parent).unwrap_or_default();
         entries

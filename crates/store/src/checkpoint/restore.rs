@@ -3,70 +3,70 @@
 use std::fmt;
 use std::path::Path;
 
-use plurix_wire::record::Stamp;
+use plurix_wire::wal_record::Stamp;
 use plurix_wire::{CheckpointId, ClusterId};
 
 use super::Checkpoints;
+use crate::checkpoint_file::CHECKPOINT_FILE_VERSION;
+use crate::checkpoint_file::locations::Locations;
+use crate::checkpoint_file::reader::CheckpointFile;
 use crate::disk::{Directory, Disk, SegmentFile as _};
-use crate::error::{ImageError, NewerVersion, OpenError, ReplayError};
-use crate::image::IMAGE_VERSION;
-use crate::image::locations::Locations;
-use crate::image::reader::Image;
-use crate::log;
-use crate::manifest::{self, Checkpoint, Manifest, Origin, Position};
-use crate::preamble::Fault;
-use crate::segment::{self, BEGINNING_AT, Beginning, HEAD_BYTES};
+use crate::error::{CheckpointFileError, NewerVersion, OpenError, ReplayError};
+use crate::manifest::{self, Checkpoint, LogPosition, Manifest, Origin};
+use crate::preamble::DecodeError;
+use crate::segment::{self, SEGMENT_HEADER_BYTES, START_MARKER_OFFSET, StartMarker};
+use crate::wal;
 
 /// What a store starts from.
 #[derive(Debug, Clone, Default)]
-pub struct Base {
+pub struct RecoveryBase {
     /// The checkpoint; `None` for the empty heap.
     pub checkpoint: Option<Checkpoint>,
     /// The leader's state at the cut.
     pub state: Vec<u8>,
     /// Newer checkpoints that cannot be used, and why; and a manifest that cannot.
-    pub passed_over: Vec<PassedOver>,
+    pub skipped: Vec<Skipped>,
     /// The log goes on behind a checkpoint that cannot be used, and no other leads there.
-    pub(crate) is_cut_off: bool,
+    pub(crate) rollback_target_unusable: bool,
     /// An image that a newer program wrote: the replay refuses to go on without it, for to pass over
     /// it would end in removing it.
-    pub(crate) newer: Option<NewerVersion>,
+    pub(crate) newer_version: Option<NewerVersion>,
 }
 
 /// A checkpoint or manifest that was passed over.
 #[derive(Debug, Clone)]
-pub struct PassedOver {
+pub struct Skipped {
     /// The checkpoint; `None` for a manifest.
     pub checkpoint: Option<CheckpointId>,
     /// Why.
-    pub why: String,
+    pub reason: String,
 }
 
-impl fmt::Display for PassedOver {
+impl fmt::Display for Skipped {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.checkpoint {
-            Some(id) => write!(f, "checkpoint {} was passed over: {}", id.0, self.why),
-            None => write!(f, "a manifest was passed over: {}", self.why),
+            Some(id) => write!(f, "checkpoint {} was passed over: {}", id.0, self.reason),
+            None => write!(f, "a manifest was passed over: {}", self.reason),
         }
     }
 }
 
-impl Base {
+impl RecoveryBase {
     /// The cut; all zero for the empty heap.
     #[must_use]
     pub fn stamp(&self) -> Stamp {
         self.checkpoint
             .as_ref()
-            .map_or_else(Stamp::default, |checkpoint| checkpoint.cut)
+            .map_or_else(Stamp::default, |checkpoint| checkpoint.stamp)
     }
 
     /// Whether the log begins behind it.
-    pub(crate) fn begins_log(&self) -> bool {
+    pub(crate) fn starts_new_log(&self) -> bool {
         let origin = self.checkpoint.as_ref().map(|checkpoint| checkpoint.origin);
-        origin.is_some_and(Origin::begins_log)
+        origin.is_some_and(Origin::starts_new_log)
     }
 
-    pub(crate) fn position(&self) -> Option<Position> {
+    pub(crate) fn position(&self) -> Option<LogPosition> {
         self.checkpoint
             .as_ref()
             .map(|checkpoint| checkpoint.position)
@@ -77,9 +77,9 @@ impl Base {
 pub(crate) fn load(
     directory: &dyn Directory,
     cluster: ClusterId,
-) -> Result<(Manifest, Vec<PassedOver>), OpenError> {
+) -> Result<(Manifest, Vec<Skipped>), OpenError> {
     let mut newest: Option<Manifest> = None;
-    let mut passed_over = Vec::new();
+    let mut skipped = Vec::new();
     for name in manifest::NAMES {
         if !directory.list("")?.iter().any(|entry| entry == name) {
             continue;
@@ -92,7 +92,7 @@ pub(crate) fn load(
         }
         match Manifest::decode(&bytes) {
             Ok(found) if found.cluster != cluster => {
-                passed_over.push(unusable(&path, "it is of another cluster"));
+                skipped.push(unusable(&path, "it is of another cluster"));
             }
             Ok(found) => {
                 if newest
@@ -102,63 +102,68 @@ pub(crate) fn load(
                     newest = Some(found);
                 }
             }
-            Err(Fault::Newer(found)) => {
-                let (file, known) = (path, IMAGE_VERSION);
-                return Err(NewerVersion { file, found, known }.into());
+            Err(DecodeError::NewerVersion(found)) => {
+                let (file, supported) = (path, CHECKPOINT_FILE_VERSION);
+                return Err(NewerVersion {
+                    file,
+                    found,
+                    supported,
+                }
+                .into());
             }
-            Err(Fault::Damaged(what)) => passed_over.push(unusable(&path, what)),
+            Err(DecodeError::Damaged(reason)) => skipped.push(unusable(&path, reason)),
         }
     }
     if newest.is_none()
-        && let Some(damaged) = passed_over.first()
+        && let Some(damaged) = skipped.first()
     {
         return Err(OpenError::ManifestDamaged {
-            what: damaged.why.clone(),
+            reason: damaged.reason.clone(),
         });
     }
     let empty = Manifest {
         cluster,
         ..Manifest::default()
     };
-    Ok((newest.unwrap_or(empty), passed_over))
+    Ok((newest.unwrap_or(empty), skipped))
 }
 
-fn unusable(path: &Path, what: &str) -> PassedOver {
-    PassedOver {
+fn unusable(path: &Path, reason: &str) -> Skipped {
+    Skipped {
         checkpoint: None,
-        why: format!("{} is damaged: {what}", path.display()),
+        reason: format!("{} is damaged: {reason}", path.display()),
     }
 }
 
 impl Checkpoints {
     /// Loads the newest checkpoint that is whole; newer ones are forgotten. Where the heap went back,
     /// older ones lead elsewhere than the log does, and none of them is taken instead.
-    pub(crate) fn restore(&mut self, disk: &impl Disk) -> Base {
+    pub(crate) fn restore(&mut self, disk: &impl Disk) -> RecoveryBase {
         let directory = disk.directory();
-        let mut base = Base::default();
+        let mut base = RecoveryBase::default();
         while let Some(checkpoint) = self.manifest.checkpoints.last() {
-            match open(&*directory, &self.manifest, checkpoint, self.pages) {
+            match open(&*directory, &self.manifest, checkpoint, self.heap_pages) {
                 Ok((locations, state)) => {
                     *self.locations.write().expect("nobody else has it yet") = locations;
                     base.checkpoint = Some(checkpoint.clone());
                     base.state = state;
                     break;
                 }
-                Err(ImageError::NewerVersion(newer)) => {
-                    base.newer = Some(newer);
+                Err(CheckpointFileError::NewerVersion(newer_version)) => {
+                    base.newer_version = Some(newer_version);
                     break;
                 }
                 Err(error) => {
-                    base.passed_over.push(PassedOver {
+                    base.skipped.push(Skipped {
                         checkpoint: Some(checkpoint.id),
-                        why: error.to_string(),
+                        reason: error.to_string(),
                     });
-                    if checkpoint.origin.begins_log() {
-                        base.is_cut_off = true;
+                    if checkpoint.origin.starts_new_log() {
+                        base.rollback_target_unusable = true;
                         break;
                     }
                     self.manifest.checkpoints.pop();
-                    self.manifest.forget_unused_images();
+                    self.manifest.drop_unused_files();
                 }
             }
         }
@@ -169,27 +174,32 @@ impl Checkpoints {
     /// segment was created as a spare, so that no crash could leave a log that tells two stories. A crash
     /// may have left the checkpoint in one manifest alone; damage to that one would lead back to what was
     /// abandoned, so both have it before the log does.
-    pub(crate) fn begin_log<D: Disk>(
+    pub(crate) fn start_new_log<D: Disk>(
         &mut self,
         disk: &mut D,
-        base: &Base,
+        base: &RecoveryBase,
     ) -> Result<(), ReplayError> {
-        let Some(position) = base.position().filter(|_| base.begins_log()) else {
+        let Some(position) = base.position().filter(|_| base.starts_new_log()) else {
             return Ok(());
         };
         let (directory, name) = (disk.directory(), segment::name(position.segment));
-        let failed = |doing, error| directory.failed(doing, &name, error);
-        let mut head = [0; HEAD_BYTES];
-        directory.read_at(&name, 0, &mut head)?;
-        if segment::beginning(&head, position.segment) != Beginning::Spare {
+        let failed = |operation, error| directory.file_error(operation, &name, error);
+        let mut header = [0; SEGMENT_HEADER_BYTES];
+        directory.read_at(&name, 0, &mut header)?;
+        if segment::start_marker(&header, position.segment) != StartMarker::Spare {
             return Ok(());
         }
         self.manifest.write(&*directory)?;
-        let opened = disk.open(&name, directory.length(&name)?, HEAD_BYTES as u64, false);
+        let opened = disk.open(
+            &name,
+            directory.length(&name)?,
+            SEGMENT_HEADER_BYTES as u64,
+            false,
+        );
         let mut file = opened.map_err(|error| failed("open", error))?;
         let stamp = base.stamp();
-        let beginning = segment::encode_beginning(position.segment, stamp, stamp.number);
-        log::store_word_last(&mut file, BEGINNING_AT as u64, &beginning);
+        let marker = segment::encode_start_marker(position.segment, stamp, stamp.number);
+        wal::write_first_word_last(&mut file, START_MARKER_OFFSET as u64, &marker);
         Ok(file.sync().map_err(|error| failed("sync", error))?)
     }
 }
@@ -200,21 +210,21 @@ pub(crate) fn open(
     directory: &dyn Directory,
     manifest: &Manifest,
     checkpoint: &Checkpoint,
-    pages: u64,
-) -> Result<(Locations, Vec<u8>), ImageError> {
+    heap_pages: u64,
+) -> Result<(Locations, Vec<u8>), CheckpointFileError> {
     let mut locations = Locations::default();
     let mut state = Vec::new();
-    for id in checkpoint.images.iter().rev() {
-        let record = manifest.image(*id).expect("a manifest is consistent");
-        let image = Image::open(directory, manifest.cluster, record)?;
+    for id in checkpoint.files.iter().rev() {
+        let record = manifest.file(*id).expect("a manifest is consistent");
+        let file = CheckpointFile::open(directory, manifest.cluster, record)?;
         if record.damaged {
             // A page of it was found damaged; perhaps the file was restored from a copy since.
-            image.verify()?;
+            file.verify()?;
         }
         if *id == checkpoint.id {
-            state = image.state()?;
+            state = file.state()?;
         }
-        image.visit_within(pages, |entries| locations.add_older(*id, entries))?;
+        file.visit_index_checked(heap_pages, |entries| locations.add_older(*id, entries))?;
     }
     Ok((locations, state))
 }

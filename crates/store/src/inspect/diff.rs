@@ -2,44 +2,46 @@
 
 use std::sync::Arc;
 
-use plurix_wire::{CheckpointId, LINE_BYTES, LineMask, PAGE_BYTES, PageBytes, PageNumber};
+use plurix_wire::{
+    CACHE_LINE_BYTES, CacheLineMask, CheckpointId, PAGE_BYTES, PageBytes, PageNumber,
+};
 
-use super::{Inspection, Progress};
+use super::{Inspector, Progress};
 use crate::error::InspectError;
 
 /// Pages that are compared before somebody is told.
-const PAGES_AT_ONCE: u64 = 256;
+const PROGRESS_INTERVAL_PAGES: u64 = 256;
 
 /// What differs between two checkpoints.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Difference {
+pub struct CheckpointDiff {
     /// Pages that one of them has, or both.
     pub pages: u64,
     /// Those that differ, ascending.
-    pub changed: Vec<PageDifference>,
+    pub changed: Vec<PageDiff>,
 }
 
 /// A page that differs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PageDifference {
+pub struct PageDiff {
     /// The page.
     pub page: PageNumber,
     /// The lines that differ.
-    pub lines: LineMask,
+    pub cache_lines: CacheLineMask,
     /// Bytes that differ.
     pub bytes: u32,
 }
 
-impl Inspection {
+impl Inspector {
     /// Compares two checkpoints, byte for byte. A page that a checkpoint does not have is all zero.
     pub fn diff(
         &self,
         a: CheckpointId,
         b: CheckpointId,
         progress: Progress<'_>,
-    ) -> Result<Difference, InspectError> {
-        let a = self.whole(self.checkpoint(Some(a))?)?;
-        let b = self.whole(self.checkpoint(Some(b))?)?;
+    ) -> Result<CheckpointDiff, InspectError> {
+        let a = self.open_checkpoint(self.checkpoint(Some(a))?)?;
+        let b = self.open_checkpoint(self.checkpoint(Some(b))?)?;
         let mut pages: Vec<PageNumber> = a.locations.pages().chain(b.locations.pages()).collect();
         pages.sort_unstable();
         pages.dedup();
@@ -50,11 +52,11 @@ impl Inspection {
             if !is_same && let Some(found) = compare(page, a.page(page)?, b.page(page)?) {
                 changed.push(found);
             }
-            if done % PAGES_AT_ONCE == 0 || done == total {
+            if done % PROGRESS_INTERVAL_PAGES == 0 || done == total {
                 progress(done, total);
             }
         }
-        Ok(Difference {
+        Ok(CheckpointDiff {
             pages: total,
             changed,
         })
@@ -65,19 +67,19 @@ fn compare(
     page: PageNumber,
     a: Option<Arc<PageBytes>>,
     b: Option<Arc<PageBytes>>,
-) -> Option<PageDifference> {
+) -> Option<PageDiff> {
     let zero = || Arc::new([0; PAGE_BYTES]);
     let (a, b) = (a.unwrap_or_else(zero), b.unwrap_or_else(zero));
-    let (mut lines, mut bytes) = (0, 0);
-    for (at, (a, b)) in a.iter().zip(b.iter()).enumerate() {
+    let (mut cache_lines, mut bytes) = (0, 0);
+    for (offset, (a, b)) in a.iter().zip(b.iter()).enumerate() {
         if a != b {
-            lines |= 1 << (at / LINE_BYTES);
+            cache_lines |= 1 << (offset / CACHE_LINE_BYTES);
             bytes += 1;
         }
     }
-    (bytes > 0).then_some(PageDifference {
+    (bytes > 0).then_some(PageDiff {
         page,
-        lines: LineMask(lines),
+        cache_lines: CacheLineMask(cache_lines),
         bytes,
     })
 }

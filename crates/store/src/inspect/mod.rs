@@ -11,38 +11,38 @@ mod verify;
 use std::sync::Arc;
 
 use plurix_wire::PAGE_BYTES;
-use plurix_wire::record::Stamp;
+use plurix_wire::wal_record::Stamp;
 use plurix_wire::{CheckpointId, ClusterId, PageBytes, PageNumber};
 
-use crate::checkpoint::{self, PassedOver};
+use crate::checkpoint::{self, Skipped};
+use crate::checkpoint_file::locations::Locations;
+use crate::checkpoint_file::reader::read_page;
 use crate::directory;
 use crate::disk::{Directory, Disk};
-use crate::error::{ImageError, InspectError, OpenError};
+use crate::error::{CheckpointFileError, InspectError, OpenError};
 use crate::identity::Identity;
-use crate::image::locations::Locations;
-use crate::image::reader::read_page;
 use crate::manifest::{Checkpoint, Manifest};
-pub use diff::{Difference, PageDifference};
-pub(crate) use verify::verify_image;
-pub use verify::{ImageState, ImageVerdict};
+pub use diff::{CheckpointDiff, PageDiff};
+pub(crate) use verify::verify_file;
+pub use verify::{FileState, FileVerification};
 
 /// A file that is replaced while it is read looks damaged; it is not when it is read again.
-const ATTEMPTS: u32 = 5;
+const READ_ATTEMPTS: u32 = 5;
 
 /// How far a long operation is: what is done, and what there is to do, in pages.
 pub type Progress<'a> = &'a mut dyn FnMut(u64, u64);
 
 /// The checkpoints of a store, as of when they were looked at.
-pub struct Inspection {
+pub struct Inspector {
     directory: Arc<dyn Directory>,
     identity: Identity,
     manifest: Manifest,
-    passed_over: Vec<PassedOver>,
+    skipped: Vec<Skipped>,
 }
 
 /// An image that a checkpoint is made of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ImageFile {
+pub struct CheckpointFileInfo {
     /// Its number, and that of the checkpoint it was written for.
     pub id: CheckpointId,
     /// Length of the file.
@@ -50,24 +50,24 @@ pub struct ImageFile {
     /// Pages in it.
     pub pages: u64,
     /// A page server has found it damaged.
-    pub is_condemned: bool,
+    pub is_marked_damaged: bool,
 }
 
-impl Inspection {
+impl Inspector {
     /// Looks at the store on `disk`.
     pub fn open(disk: &impl Disk) -> Result<Self, InspectError> {
         let directory = disk.directory();
         directory::check_existing(&*directory)?;
-        let identity = again(|| directory::read_identity(&*directory), |_| true)?;
-        let (manifest, passed_over) = again(
+        let identity = retry(|| directory::read_identity(&*directory), |_| true)?;
+        let (manifest, skipped) = retry(
             || checkpoint::load(&*directory, identity.cluster),
-            |(_, passed_over)| passed_over.is_empty(),
+            |(_, skipped)| skipped.is_empty(),
         )?;
         Ok(Self {
             directory,
             identity,
             manifest,
-            passed_over,
+            skipped,
         })
     }
 
@@ -91,8 +91,8 @@ impl Inspection {
 
     /// A manifest that cannot be read, and why.
     #[must_use]
-    pub fn passed_over(&self) -> &[PassedOver] {
-        &self.passed_over
+    pub fn skipped(&self) -> &[Skipped] {
+        &self.skipped
     }
 
     /// Checkpoint `id`, or the newest.
@@ -102,14 +102,14 @@ impl Inspection {
 
     /// The images that `checkpoint` is made of, oldest first.
     #[must_use]
-    pub fn images(&self, checkpoint: &Checkpoint) -> Vec<ImageFile> {
-        let records = checkpoint.images.iter();
-        let records = records.filter_map(|id| self.manifest.image(*id));
-        let files = records.map(|record| ImageFile {
+    pub fn files(&self, checkpoint: &Checkpoint) -> Vec<CheckpointFileInfo> {
+        let records = checkpoint.files.iter();
+        let records = records.filter_map(|id| self.manifest.file(*id));
+        let files = records.map(|record| CheckpointFileInfo {
             id: record.id,
             bytes: record.bytes,
             pages: record.entries,
-            is_condemned: record.damaged,
+            is_marked_damaged: record.damaged,
         });
         files.collect()
     }
@@ -128,12 +128,15 @@ impl Inspection {
 
     /// Where the pages of `checkpoint` are, with the leader's state. From then on they can be read,
     /// also if the page server removes their images.
-    pub(crate) fn whole(&self, checkpoint: &Checkpoint) -> Result<Whole<'_>, InspectError> {
+    pub(crate) fn open_checkpoint(
+        &self,
+        checkpoint: &Checkpoint,
+    ) -> Result<OpenCheckpoint<'_>, InspectError> {
         let pages = self.identity.heap_bytes / PAGE_BYTES as u64;
         let opened = checkpoint::open(&*self.directory, &self.manifest, checkpoint, pages);
-        let (locations, state) = opened.map_err(|error| self.why(checkpoint.id, error))?;
-        Ok(Whole {
-            inspection: self,
+        let (locations, state) = opened.map_err(|error| self.read_error(checkpoint.id, error))?;
+        Ok(OpenCheckpoint {
+            inspector: self,
             id: checkpoint.id,
             locations,
             state,
@@ -146,16 +149,16 @@ impl Inspection {
     /// [`InspectError`], also if there is no checkpoint yet.
     pub fn into_snapshot(self) -> Result<Snapshot, InspectError> {
         let newest = self.checkpoint(None)?;
-        let (id, cut) = (newest.id, newest.cut);
-        let Whole {
+        let (id, stamp) = (newest.id, newest.stamp);
+        let OpenCheckpoint {
             locations, state, ..
-        } = self.whole(newest)?;
+        } = self.open_checkpoint(newest)?;
         Ok(Snapshot {
             id,
-            cut,
+            stamp,
             locations,
             state,
-            inspection: self,
+            inspector: self,
         })
     }
 
@@ -165,36 +168,38 @@ impl Inspection {
         locations: &Locations,
         page: PageNumber,
     ) -> Result<Option<Arc<PageBytes>>, InspectError> {
-        let Some((image, entry)) = locations.get(page) else {
+        let Some((file_id, entry)) = locations.get(page) else {
             return Ok(None);
         };
-        let bytes = read_page(&*self.directory, image, &entry);
-        bytes.map(Some).map_err(|error| self.why(id, error))
+        let bytes = read_page(&*self.directory, file_id, &entry);
+        bytes.map(Some).map_err(|error| self.read_error(id, error))
     }
 
     /// Why checkpoint `id` could not be read: it may have been removed meanwhile.
-    fn why(&self, id: CheckpointId, source: ImageError) -> InspectError {
-        let is_missing = matches!(source, ImageError::Missing { .. });
-        if is_missing && !self.is_there(|now| now.checkpoint(Some(id)).is_ok()) {
+    fn read_error(&self, id: CheckpointId, source: CheckpointFileError) -> InspectError {
+        let is_missing = matches!(source, CheckpointFileError::Missing { .. });
+        if is_missing
+            && !self.check_current_manifest(|current| current.checkpoint(Some(id)).is_ok())
+        {
             return InspectError::Removed { id };
         }
         InspectError::Unusable { id, source }
     }
 
     /// Whether the present manifest still says so.
-    fn is_there(&self, says: impl Fn(&Manifest) -> bool) -> bool {
-        let now = checkpoint::load(&*self.directory, self.identity.cluster);
-        now.is_ok_and(|(manifest, _)| says(&manifest))
+    fn check_current_manifest(&self, predicate: impl Fn(&Manifest) -> bool) -> bool {
+        let current = checkpoint::load(&*self.directory, self.identity.cluster);
+        current.is_ok_and(|(manifest, _)| predicate(&manifest))
     }
 }
 
 /// Does `read` until it is as it should be, or that does not help.
-fn again<T>(
+fn retry<T>(
     read: impl Fn() -> Result<T, OpenError>,
     is_good: impl Fn(&T) -> bool,
 ) -> Result<T, OpenError> {
     let mut found = read();
-    for _ in 1..ATTEMPTS {
+    for _ in 1..READ_ATTEMPTS {
         if found.as_ref().is_ok_and(&is_good) {
             break;
         }
@@ -204,25 +209,25 @@ fn again<T>(
 }
 
 /// A checkpoint of which every page can be read.
-pub(crate) struct Whole<'a> {
-    inspection: &'a Inspection,
+pub(crate) struct OpenCheckpoint<'a> {
+    inspector: &'a Inspector,
     id: CheckpointId,
     pub(crate) locations: Locations,
     pub(crate) state: Vec<u8>,
 }
 
-impl Whole<'_> {
+impl OpenCheckpoint<'_> {
     /// The bytes of `page`, or `None` if it is not there.
     pub(crate) fn page(&self, page: PageNumber) -> Result<Option<Arc<PageBytes>>, InspectError> {
-        self.inspection.page(self.id, &self.locations, page)
+        self.inspector.page(self.id, &self.locations, page)
     }
 }
 
 /// A checkpoint that can be read although the page server has removed it.
 pub struct Snapshot {
-    inspection: Inspection,
+    inspector: Inspector,
     id: CheckpointId,
-    cut: Stamp,
+    stamp: Stamp,
     locations: Locations,
     state: Vec<u8>,
 }
@@ -231,13 +236,13 @@ impl Snapshot {
     /// Size of the heap, in bytes.
     #[must_use]
     pub fn heap_bytes(&self) -> u64 {
-        self.inspection.heap_bytes()
+        self.inspector.heap_bytes()
     }
 
     /// The stamp of the last record in it.
     #[must_use]
-    pub fn cut(&self) -> Stamp {
-        self.cut
+    pub fn stamp(&self) -> Stamp {
+        self.stamp
     }
 
     /// What the leader has left beside the pages.
@@ -253,6 +258,6 @@ impl Snapshot {
 
     /// The bytes of `page`, or `None` if it is not there.
     pub fn page(&self, page: PageNumber) -> Result<Option<Arc<PageBytes>>, InspectError> {
-        self.inspection.page(self.id, &self.locations, page)
+        self.inspector.page(self.id, &self.locations, page)
     }
 }

@@ -14,7 +14,7 @@ use rustix::fs::{Advice, SeekFrom, fadvise};
 use rustix::io::Errno;
 
 use super::{BLOCK_BYTES, ZEROS};
-use crate::directory::UNFINISHED;
+use crate::directory::TEMP_SUFFIX;
 use crate::disk::Directory;
 use crate::error::FileError;
 
@@ -56,25 +56,27 @@ impl Directory for RealDirectory {
     }
 
     fn list(&self, directory: &str) -> Result<Vec<String>, FileError> {
-        list(&self.path(directory)).map_err(|error| self.failed("list", directory, error))
+        list(&self.path(directory)).map_err(|error| self.file_error("list", directory, error))
     }
 
     fn length(&self, name: &str) -> Result<u64, FileError> {
         let found = fs::metadata(self.path(name)).map(|found| found.len());
-        found.map_err(|error| self.failed("read", name, error))
+        found.map_err(|error| self.file_error("read", name, error))
     }
 
-    fn read(&self, name: &str, skip: Range<u64>, into: &mut Vec<u8>) -> Result<(), FileError> {
-        read(&self.path(name), skip, into).map_err(|error| self.failed("read", name, error))
+    fn read(&self, name: &str, skip: Range<u64>, buffer: &mut Vec<u8>) -> Result<(), FileError> {
+        read(&self.path(name), skip, buffer).map_err(|error| self.file_error("read", name, error))
     }
 
-    fn read_at(&self, name: &str, at: u64, into: &mut [u8]) -> Result<(), FileError> {
-        let read = self.file(name).and_then(|it| it.read_exact_at(into, at));
-        read.map_err(|error| self.failed("read", name, error))
+    fn read_at(&self, name: &str, offset: u64, buffer: &mut [u8]) -> Result<(), FileError> {
+        let read = self
+            .file(name)
+            .and_then(|it| it.read_exact_at(buffer, offset));
+        read.map_err(|error| self.file_error("read", name, error))
     }
 
     fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), FileError> {
-        replace(&self.path(name), bytes).map_err(|error| self.failed("write", name, error))
+        replace(&self.path(name), bytes).map_err(|error| self.file_error("write", name, error))
     }
 
     fn remove(&self, name: &str) -> Result<(), FileError> {
@@ -83,7 +85,7 @@ impl Directory for RealDirectory {
         open.remove(name);
         let path = self.path(name);
         let removed = fs::remove_file(&path).and_then(|()| sync_parent(&path));
-        removed.map_err(|error| self.failed("remove", name, error))
+        removed.map_err(|error| self.file_error("remove", name, error))
     }
 
     #[expect(
@@ -107,36 +109,38 @@ fn list(path: &Path) -> io::Result<Vec<String>> {
         .collect()
 }
 
-fn read(path: &Path, skip: Range<u64>, into: &mut Vec<u8>) -> io::Result<()> {
+fn read(path: &Path, skip: Range<u64>, buffer: &mut Vec<u8>) -> io::Result<()> {
     let file = File::open(path)?;
     let length = file.metadata()?.len();
-    into.clear();
+    buffer.clear();
     if !skip.is_empty() {
         // Zeroed memory that nobody touches costs nothing.
-        *into = vec![0; length as usize];
-        into.truncate(skip.end as usize);
-        file.read_exact_at(&mut into[..skip.start as usize], 0)?;
+        *buffer = vec![0; length as usize];
+        buffer.truncate(skip.end as usize);
+        file.read_exact_at(&mut buffer[..skip.start as usize], 0)?;
     }
-    let from = into.len() as u64;
-    let pieces = data(&file, from..length)?.into_iter().flat_map(|range| {
-        let end = range.end;
-        range
-            .step_by(READ_BYTES)
-            .map(move |at| at..end.min(at + READ_BYTES as u64))
-    });
+    let from = buffer.len() as u64;
+    let chunks = data_ranges(&file, from..length)?
+        .into_iter()
+        .flat_map(|range| {
+            let end = range.end;
+            range
+                .step_by(READ_BYTES)
+                .map(move |offset| offset..end.min(offset + READ_BYTES as u64))
+        });
     // Memory is touched only for what is not zero: a segment is mostly empty.
-    for piece in pieces {
-        let used = into.len();
-        into.resize(used + (piece.end - piece.start) as usize, 0);
-        file.read_exact_at(&mut into[used..], piece.start)?;
-        if into[used..]
+    for chunk in chunks {
+        let used = buffer.len();
+        buffer.resize(used + (chunk.end - chunk.start) as usize, 0);
+        file.read_exact_at(&mut buffer[used..], chunk.start)?;
+        if buffer[used..]
             .chunks(BLOCK_BYTES)
             .all(|block| *block == ZEROS[..block.len()])
         {
-            into.truncate(used);
+            buffer.truncate(used);
         } else {
-            let left_out = piece.start as usize - used;
-            into.splice(used..used, iter::repeat_n(0, left_out));
+            let left_out = chunk.start as usize - used;
+            buffer.splice(used..used, iter::repeat_n(0, left_out));
         }
     }
     Ok(())
@@ -144,40 +148,40 @@ fn read(path: &Path, skip: Range<u64>, into: &mut Vec<u8>) -> io::Result<()> {
 
 /// The ranges of a part of a file that are not known to be zero, as of now: what is read ahead of them into the
 /// kernel's cache, the file system takes for data, too.
-fn data(file: &File, within: Range<u64>) -> io::Result<Vec<Range<u64>>> {
+fn data_ranges(file: &File, within: Range<u64>) -> io::Result<Vec<Range<u64>>> {
     fadvise(file, 0, None, Advice::Random)?;
     let mut ranges = Vec::new();
     let Range {
-        start: mut at,
+        start: mut offset,
         end: length,
     } = within;
-    while at < length {
-        let start = match rustix::fs::seek(file, SeekFrom::Data(at)) {
+    while offset < length {
+        let start = match rustix::fs::seek(file, SeekFrom::Data(offset)) {
             Ok(start) => start,
             Err(Errno::NXIO) => break,
             // A file system that knows no holes.
-            Err(Errno::INVAL | Errno::OPNOTSUPP) => at,
+            Err(Errno::INVAL | Errno::OPNOTSUPP) => offset,
             Err(errno) => return Err(errno.into()),
         };
-        at = match rustix::fs::seek(file, SeekFrom::Hole(start)) {
+        offset = match rustix::fs::seek(file, SeekFrom::Hole(start)) {
             Ok(end) => end.min(length),
             Err(Errno::INVAL | Errno::OPNOTSUPP | Errno::NXIO) => length,
             Err(errno) => return Err(errno.into()),
         };
-        ranges.push(start..at);
+        ranges.push(start..offset);
     }
     Ok(ranges)
 }
 
 /// Replaces the file at `path`, or makes it: after a crash it is the old one or the new one.
 fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut unfinished = path.as_os_str().to_owned();
-    unfinished.push(UNFINISHED);
-    let unfinished = PathBuf::from(unfinished);
-    let mut file = File::create(&unfinished)?;
+    let mut temp_path = path.as_os_str().to_owned();
+    temp_path.push(TEMP_SUFFIX);
+    let temp_path = PathBuf::from(temp_path);
+    let mut file = File::create(&temp_path)?;
     file.write_all(bytes)?;
     file.sync_all()?;
-    rename(&unfinished, path)
+    rename(&temp_path, path)
 }
 
 pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
@@ -207,18 +211,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_read_with_its_holes_and_perhaps_without_its_end() {
+    fn reads_sparse_and_dense_files_with_skipped_ranges() {
         let directory = tempfile::tempdir().unwrap();
         let read = RealDirectory::new(directory.path());
         let mut expected = vec![0; 5 * READ_BYTES];
-        for at in [3, READ_BYTES - 1, 3 * READ_BYTES + 5000] {
-            expected[at] = 7;
+        for offset in [3, READ_BYTES - 1, 3 * READ_BYTES + 5000] {
+            expected[offset] = 7;
         }
         fs::write(directory.path().join("dense"), &expected).unwrap();
         let sparse = File::create(directory.path().join("sparse")).unwrap();
         sparse.set_len(expected.len() as u64).unwrap();
-        for at in [3, READ_BYTES - 1, 3 * READ_BYTES + 5000] {
-            sparse.write_all_at(&[7], at as u64).unwrap();
+        for offset in [3, READ_BYTES - 1, 3 * READ_BYTES + 5000] {
+            sparse.write_all_at(&[7], offset as u64).unwrap();
         }
         for name in ["dense", "sparse"] {
             let mut bytes = vec![9; 10];

@@ -1,9 +1,9 @@
 //! A store's directory in a file system. Segments are mapped, so that a store to one is in the
 //! kernel's cache at once; threads of its own prepare, sync and close them.
 
-mod adopt;
+mod direct_io;
 mod directory;
-mod files;
+mod install_snapshot;
 mod mount;
 mod syncer;
 mod witness;
@@ -21,16 +21,16 @@ use plurix_memory::MappedFile;
 use rustix::fs::{Advice, FallocateFlags, FlockOperation, fadvise};
 use rustix::io::Errno;
 
-use crate::directory::{LOCK, UNFINISHED};
-use crate::disk::{Directory, Disk, Job, LockError, NewSegment, SegmentFile, Unsynced};
+use crate::directory::{LOCK_FILE, TEMP_SUFFIX};
+use crate::disk::{Directory, Disk, Job, LockError, NewSegment, SegmentFile, UnsyncedRange};
 use crate::identity::BootId;
 use crate::segment;
-pub use adopt::{adopt, cast_doubt, incoming, remove_heap};
+pub(crate) use direct_io::RealFiles;
 pub(crate) use directory::RealDirectory;
 pub(crate) use directory::{make_directory, rename};
-pub(crate) use files::RealFiles;
+pub use install_snapshot::{install_snapshot, mark_recovering, prepare_incoming_dir, remove_heap};
 use syncer::Syncer;
-pub use witness::{Confirmed, WitnessStore};
+pub use witness::{WitnessState, WitnessStore};
 use worker::Worker;
 
 const BLOCK_BYTES: usize = 4096;
@@ -62,9 +62,9 @@ pub struct RealDisk {
 struct Workers {
     creator: Worker<NewSegment, io::Result<MappedSegment>>,
     syncer: Syncer,
-    images: Worker<Job, ()>,
+    job_runner: Worker<Job, ()>,
     /// Jobs whose end was not noticed yet.
-    jobs: usize,
+    pending_jobs: usize,
 }
 
 /// A file that is locked as long as this lives, and its directory.
@@ -116,7 +116,7 @@ impl Disk for RealDisk {
     }
 
     fn lock(&mut self) -> Result<(), LockError> {
-        let (directory, path) = (self.directory.path(""), self.directory.path(LOCK));
+        let (directory, path) = (self.directory.path(""), self.directory.path(LOCK_FILE));
         make_directory(&directory)?;
         let mut options = OpenOptions::new();
         let mut file = options
@@ -131,7 +131,12 @@ impl Disk for RealDisk {
                 let pid = fs::read_to_string(&path)?.trim().parse().ok();
                 return Err(LockError::Held { pid });
             }
-            Err(errno) => return Err(LockError::Io(mount::refuses_locks(&path, errno.into()))),
+            Err(errno) => {
+                return Err(LockError::Io(mount::explain_lock_error(
+                    &path,
+                    errno.into(),
+                )));
+            }
         }
         file.set_len(0)?;
         // Without room for the number the lock still holds; only its holder has no name then.
@@ -147,17 +152,23 @@ impl Disk for RealDisk {
         self.workers = Some(Workers {
             creator: Worker::start("plurix-segments", create, || {})?,
             syncer: Syncer::start(Arc::clone(&self.directory), move || synced())?,
-            images: Worker::start(
+            job_runner: Worker::start(
                 "plurix-images",
                 move |job: Job| job(&mut files),
                 move || done(),
             )?,
-            jobs: 0,
+            pending_jobs: 0,
         });
         Ok(())
     }
 
-    fn open(&mut self, name: &str, bytes: u64, at: u64, cold: bool) -> io::Result<MappedSegment> {
+    fn open(
+        &mut self,
+        name: &str,
+        bytes: u64,
+        offset: u64,
+        cold: bool,
+    ) -> io::Result<MappedSegment> {
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -168,16 +179,16 @@ impl Disk for RealDisk {
             // for one byte stored; what faults of a mapping bring in again are single pages.
             fadvise(&file, 0, None, Advice::DontNeed)?;
         }
-        let warmed = cold.then(|| file.try_clone()).transpose()?;
+        let prefault_file = cold.then(|| file.try_clone()).transpose()?;
         let segment = map(file, bytes)?;
-        if let Some(file) = warmed {
-            warm(file, at..bytes)?;
+        if let Some(file) = prefault_file {
+            prefault(file, offset..bytes)?;
         }
         Ok(segment)
     }
 
-    fn rewrite(&mut self, part: &Unsynced) -> io::Result<()> {
-        rewrite(&*self.directory, part)
+    fn rewrite(&mut self, range: &UnsyncedRange) -> io::Result<()> {
+        rewrite(&*self.directory, range)
     }
 
     fn free_bytes(&self) -> Option<u64> {
@@ -202,7 +213,7 @@ impl Disk for RealDisk {
         self.workers().syncer.retire(file);
     }
 
-    fn start_sync(&mut self, file: &MappedSegment, earlier: Vec<Unsynced>) {
+    fn start_sync(&mut self, file: &MappedSegment, earlier: Vec<UnsyncedRange>) {
         let file = Arc::clone(file.0.file());
         self.workers().syncer.start_sync(file, earlier);
     }
@@ -215,28 +226,28 @@ impl Disk for RealDisk {
         self.workers().syncer.finish()
     }
 
-    fn start(&mut self, job: Job) {
+    fn start_job(&mut self, job: Job) {
         let workers = self.workers();
-        workers.jobs += 1;
-        workers.images.send(job);
+        workers.pending_jobs += 1;
+        workers.job_runner.send(job);
     }
 
-    fn advance(&mut self) {
+    fn poll_jobs(&mut self) {
         let workers = self.workers();
-        while workers.images.poll().is_some_and(|done| done.is_ok()) {
-            workers.jobs -= 1;
+        while workers.job_runner.poll().is_some_and(|done| done.is_ok()) {
+            workers.pending_jobs -= 1;
         }
     }
 
     fn drain(&mut self) {
         let workers = self.workers();
-        while workers.jobs > 0 {
-            if workers.images.wait().is_err() {
+        while workers.pending_jobs > 0 {
+            if workers.job_runner.wait().is_err() {
                 // The thread has panicked, which was reported when it happened.
-                workers.jobs = 0;
+                workers.pending_jobs = 0;
                 return;
             }
-            workers.jobs -= 1;
+            workers.pending_jobs -= 1;
         }
     }
 }
@@ -245,12 +256,12 @@ impl Disk for RealDisk {
 pub struct MappedSegment(MappedFile);
 
 impl SegmentFile for MappedSegment {
-    fn write(&mut self, at: u64, bytes: &[u8]) {
-        self.0.write(at, bytes);
+    fn write(&mut self, offset: u64, bytes: &[u8]) {
+        self.0.write(offset, bytes);
     }
 
-    fn publish(&mut self, at: u64, word: u64) {
-        self.0.publish_u64(at, word);
+    fn publish(&mut self, offset: u64, word: u64) {
+        self.0.publish_u64(offset, word);
     }
 
     fn sync(&mut self) -> io::Result<()> {
@@ -261,20 +272,20 @@ impl SegmentFile for MappedSegment {
 /// Creates a segment; it gets its name when all of it is on disk.
 fn create(directory: &Path, segment: &NewSegment) -> io::Result<MappedSegment> {
     let path = directory.join(&segment.name);
-    let unfinished = directory.join(format!("{}{UNFINISHED}", segment.name));
+    let temp_path = directory.join(format!("{}{TEMP_SUFFIX}", segment.name));
     make_directory(&directory.join(segment::DIRECTORY))?;
-    let created = fill(&unfinished, segment).and_then(|file| {
-        rename(&unfinished, &path)?;
+    let created = initialize(&temp_path, segment).and_then(|file| {
+        rename(&temp_path, &path)?;
         map(file, segment.bytes)
     });
     if created.is_err() {
         // What cannot be removed is removed at the next opening.
-        let _ = fs::remove_file(&unfinished);
+        let _ = fs::remove_file(&temp_path);
     }
     created
 }
 
-fn fill(path: &Path, segment: &NewSegment) -> io::Result<File> {
+fn initialize(path: &Path, segment: &NewSegment) -> io::Result<File> {
     let mut options = OpenOptions::new();
     let file = options
         .read(true)
@@ -283,7 +294,7 @@ fn fill(path: &Path, segment: &NewSegment) -> io::Result<File> {
         .truncate(true)
         .open(path)?;
     allocate(&file, segment.bytes)?;
-    if segment.written {
+    if segment.zero_fill {
         write_zeros(&file, segment.bytes)?;
     }
     file.write_all_at(&segment.header, 0)?;
@@ -293,20 +304,22 @@ fn fill(path: &Path, segment: &NewSegment) -> io::Result<File> {
 
 /// See [`Disk::rewrite`]. The leader may be appending behind these bytes, and sealing the segment, by
 /// its mapping: so nothing is written but what is final, and the seal goes to the disk with its block.
-fn rewrite(directory: &dyn Directory, part: &Unsynced) -> io::Result<()> {
-    let path = directory.path(&part.name);
+fn rewrite(directory: &dyn Directory, range: &UnsyncedRange) -> io::Result<()> {
+    let path = directory.path(&range.name);
     let file = OpenOptions::new().read(true).write(true).open(path)?;
-    let bytes = &part.bytes;
-    let records = bytes.start.max(segment::HEAD_BYTES as u64)..bytes.end;
+    let bytes = &range.bytes;
+    let records = bytes.start.max(segment::SEGMENT_HEADER_BYTES as u64)..bytes.end;
     let mut block = [0; BLOCK_BYTES];
-    for part in [0..segment::SEAL_AT as u64, records] {
-        let mut at = part.start;
-        while at < part.end {
-            let end = (at + 1).next_multiple_of(BLOCK_BYTES as u64).min(part.end);
-            let block = &mut block[..(end - at) as usize];
-            file.read_exact_at(block, at)?;
-            file.write_all_at(block, at)?;
-            at = end;
+    for span in [0..segment::SEAL_OFFSET as u64, records] {
+        let mut offset = span.start;
+        while offset < span.end {
+            let end = (offset + 1)
+                .next_multiple_of(BLOCK_BYTES as u64)
+                .min(span.end);
+            let block = &mut block[..(end - offset) as usize];
+            file.read_exact_at(block, offset)?;
+            file.write_all_at(block, offset)?;
+            offset = end;
         }
     }
     file.sync_data()
@@ -331,9 +344,9 @@ fn allocate(file: &File, bytes: u64) -> io::Result<()> {
 /// writes the whole for one byte stored to the mapping (five times slower on ext4, Linux 6.18).
 fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
     let mut blocks = (0..bytes).step_by(BLOCK_BYTES);
-    blocks.try_for_each(|at| {
-        let length = BLOCK_BYTES.min((bytes - at) as usize);
-        file.write_all_at(&ZEROS[..length], at)
+    blocks.try_for_each(|offset| {
+        let length = BLOCK_BYTES.min((bytes - offset) as usize);
+        file.write_all_at(&ZEROS[..length], offset)
     })
 }
 
@@ -343,11 +356,11 @@ fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
     clippy::disallowed_methods,
     reason = "it only spares the driver's thread the disk"
 )]
-fn warm(file: File, part: Range<u64>) -> io::Result<()> {
-    let segment = map(file, part.end)?;
+fn prefault(file: File, range: Range<u64>) -> io::Result<()> {
+    let segment = map(file, range.end)?;
     let touch = move || {
-        let touch = |at| segment.0.read(at, &mut [0]);
-        part.step_by(BLOCK_BYTES).for_each(touch);
+        let touch = |offset| segment.0.read(offset, &mut [0]);
+        range.step_by(BLOCK_BYTES).for_each(touch);
     };
     let thread = thread::Builder::new().name("plurix-warm".into());
     thread.spawn(touch).map(drop)
@@ -364,7 +377,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_names_its_boot() {
+    fn boot_id_is_stable_and_nonzero() {
         assert_eq!(boot_id().unwrap(), boot_id().unwrap());
         assert_ne!(boot_id().unwrap(), BootId::default());
     }

@@ -12,11 +12,11 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, PartialEq, Eq)]
 struct Mount {
     kind: String,
-    at: PathBuf,
+    mount_point: PathBuf,
 }
 
 /// Why the file system of `path`, which exists, refuses to lock a file, and what to do about it.
-pub(crate) fn refuses_locks(path: &Path, error: io::Error) -> io::Error {
+pub(crate) fn explain_lock_error(path: &Path, error: io::Error) -> io::Error {
     let mount = find(path);
     let advice = match mount.as_ref().map_or("", |mount| mount.kind.as_str()) {
         "lustre" => "mount it with the option flock",
@@ -27,15 +27,16 @@ pub(crate) fn refuses_locks(path: &Path, error: io::Error) -> io::Error {
         }
         _ => "mount it with locks (flock)",
     };
-    let place = mount.map_or("its file system".to_owned(), |mount| mount.to_string());
-    let what =
-        format!("{place} locks no files ({error}); {advice}, or choose a directory elsewhere");
-    io::Error::new(error.kind(), what)
+    let file_system = mount.map_or("its file system".to_owned(), |mount| mount.to_string());
+    let message = format!(
+        "{file_system} locks no files ({error}); {advice}, or choose a directory elsewhere"
+    );
+    io::Error::new(error.kind(), message)
 }
 
 impl fmt::Display for Mount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the {} at {}", self.kind, self.at.display())
+        write!(f, "the {} at {}", self.kind, self.mount_point.display())
     }
 }
 
@@ -50,30 +51,31 @@ fn parse(list: &[u8], path: &Path) -> Option<Mount> {
     let lines = list.split(|&byte| byte == b'\n');
     let mounts = lines.filter_map(|line| {
         let mut fields = line.split(|&byte| byte == b' ');
-        let at = PathBuf::from(OsStr::from_bytes(&unescape(fields.nth(4)?)));
+        let mount_point = PathBuf::from(OsStr::from_bytes(&unescape(fields.nth(4)?)));
         // Optional fields end with a dash.
         let kind = fields.skip_while(|field| *field != b"-").nth(1)?;
         let kind = String::from_utf8_lossy(kind).into_owned();
-        path.starts_with(&at).then_some(Mount { kind, at })
+        path.starts_with(&mount_point)
+            .then_some(Mount { kind, mount_point })
     });
-    mounts.max_by_key(|mount| mount.at.components().count())
+    mounts.max_by_key(|mount| mount.mount_point.components().count())
 }
 
 /// Blanks and the like are written as three octal digits.
 fn unescape(field: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut rest = field;
-    while let Some((&byte, behind)) = rest.split_first() {
-        let digits = behind.get(..3).filter(|_| byte == b'\\');
+    while let Some((&byte, tail)) = rest.split_first() {
+        let digits = tail.get(..3).filter(|_| byte == b'\\');
         let digits = digits.and_then(|digits| std::str::from_utf8(digits).ok());
         match digits.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
             Some(escaped) => {
                 bytes.push(escaped);
-                rest = &behind[3..];
+                rest = &tail[3..];
             }
             None => {
                 bytes.push(byte);
-                rest = behind;
+                rest = tail;
             }
         }
     }
@@ -85,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_innermost_mount_counts() {
+    fn finds_innermost_mount() {
         let list = b"21 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw\n\
             40 21 0:40 / /lustre/my\\040work rw - lustre mgs@tcp:/scratch rw,flock\n\
             41 21 0:41 / /home rw shared:7 master:2 - nfs4 server:/home rw\n\
@@ -100,10 +102,13 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_names_file_system_and_remedy() {
+    fn lock_error_names_file_system_and_remedy() {
         let error = io::Error::from_raw_os_error(rustix::io::Errno::NOSYS.raw_os_error());
-        let told = refuses_locks(Path::new("/proc"), error).to_string();
-        assert!(told.contains("the proc at /proc locks no files"), "{told}");
-        assert!(told.contains("flock"), "{told}");
+        let message = explain_lock_error(Path::new("/proc"), error).to_string();
+        assert!(
+            message.contains("the proc at /proc locks no files"),
+            "{message}"
+        );
+        assert!(message.contains("flock"), "{message}");
     }
 }

@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use super::worker::Worker;
 use super::{MappedSegment, RealDirectory, rewrite};
-use crate::disk::{SegmentFile as _, Unsynced, copied};
+use crate::disk::{SegmentFile as _, UnsyncedRange, clone_result};
 
 /// What the thread is asked to do.
 enum Job {
     Retire(MappedSegment),
     Sync {
-        earlier: Vec<Unsynced>,
+        earlier: Vec<UnsyncedRange>,
         /// The same open file that the log writes to: the kernel reports a failed write-back once
         /// to each.
         file: Arc<File>,
@@ -58,7 +58,7 @@ impl Syncer {
         self.worker.send(Job::Retire(file));
     }
 
-    pub(crate) fn start_sync(&mut self, file: Arc<File>, earlier: Vec<Unsynced>) {
+    pub(crate) fn start_sync(&mut self, file: Arc<File>, earlier: Vec<UnsyncedRange>) {
         self.running += 1;
         self.worker.send(Job::Sync { earlier, file });
     }
@@ -67,8 +67,8 @@ impl Syncer {
     pub(crate) fn poll(&mut self) -> Option<io::Result<()>> {
         while self.running > 0 && self.synced.is_none() {
             match self.worker.poll()? {
-                Ok(outcome) => self.take(outcome),
-                Err(gone) => return Some(Err(gone)),
+                Ok(outcome) => self.handle_outcome(outcome),
+                Err(error) => return Some(Err(error)),
             }
         }
         self.synced.take()
@@ -78,16 +78,16 @@ impl Syncer {
     pub(crate) fn finish(&mut self) -> io::Result<()> {
         while self.running > 0 {
             let outcome = self.worker.wait()?;
-            self.take(outcome);
+            self.handle_outcome(outcome);
         }
         match (self.failed.take(), &self.synced) {
             (Some(error), _) => Err(error),
-            (None, Some(outcome)) => copied(outcome),
+            (None, Some(outcome)) => clone_result(outcome),
             (None, None) => Ok(()),
         }
     }
 
-    fn take(&mut self, outcome: Outcome) {
+    fn handle_outcome(&mut self, outcome: Outcome) {
         self.running -= 1;
         match outcome {
             Outcome::Retired(Ok(())) => {}
@@ -107,7 +107,7 @@ fn work(directory: &RealDirectory, job: Job) -> Outcome {
         Job::Sync { earlier, file } => {
             let mut earlier = earlier.iter();
             let synced = earlier
-                .try_for_each(|part| rewrite(directory, part))
+                .try_for_each(|range| rewrite(directory, range))
                 .and_then(|()| file.sync_data());
             Outcome::Synced(synced)
         }

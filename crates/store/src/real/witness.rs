@@ -16,8 +16,8 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use plurix_wire::message::replication::Place;
-use plurix_wire::servers::{Ballot, Servers};
+use plurix_wire::message::replication::LogId;
+use plurix_wire::server_membership::{HardState, Servers};
 use plurix_wire::{ClusterId, CommitNumber, Generation, Term};
 
 use super::RealDisk;
@@ -26,22 +26,22 @@ use crate::directory::lock;
 use crate::error::OpenError;
 use crate::fields::layout;
 use crate::identity::BootId;
-use crate::{ballot, preamble};
+use crate::{hard_state, preamble};
 
 const NAME: &str = "witness";
 const MAGIC: &[u8; 8] = b"PLURIXWI";
 const VERSION: u32 = 1;
 /// The longest list of servers fits.
 const BYTES: usize = 12 << 10;
-const SERVERS_AT: usize = 81;
+const SERVERS_OFFSET: usize = 81;
 
 /// What a witness has confirmed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Confirmed {
+pub struct WitnessState {
     /// The cluster.
     pub cluster: ClusterId,
     /// The end of the log that it has seen,
-    pub place: Place,
+    pub position: LogId,
     /// the newest commit there,
     pub number: CommitNumber,
     /// the generation,
@@ -50,7 +50,7 @@ pub struct Confirmed {
     pub servers: Servers,
 }
 
-struct Layout {
+struct OnDisk {
     cluster: ClusterId,
     boot: BootId,
     term: Term,
@@ -61,7 +61,7 @@ struct Layout {
     bytes: u32,
 }
 
-layout!(Layout {
+layout!(OnDisk {
     cluster,
     boot,
     term,
@@ -83,7 +83,10 @@ pub struct WitnessStore {
 impl WitnessStore {
     /// Opens a directory, which is made if it is not there; returns also what the witness has confirmed, and whether
     /// nothing of that can be missing.
-    pub fn open(dir: &Path, boot: BootId) -> Result<(Self, Option<(Confirmed, bool)>), OpenError> {
+    pub fn open(
+        dir: &Path,
+        boot: BootId,
+    ) -> Result<(Self, Option<(WitnessState, bool)>), OpenError> {
         let mut disk = RealDisk::new(dir);
         lock(&mut disk)?;
         let directory = RealDirectory::new(dir);
@@ -107,20 +110,20 @@ impl WitnessStore {
     }
 
     /// What it must not forget of votes.
-    pub fn ballot(&self) -> Result<Option<Ballot>, OpenError> {
-        ballot::load(&self.directory)
+    pub fn hard_state(&self) -> Result<Option<HardState>, OpenError> {
+        hard_state::load(&self.directory)
     }
 
     /// Brings that on disk.
-    pub fn cast(&self, ballot: &Ballot) -> io::Result<()> {
-        ballot::save(&self.directory, ballot).map_err(io::Error::other)
+    pub fn save_hard_state(&self, hard_state: &HardState) -> io::Result<()> {
+        hard_state::save(&self.directory, hard_state).map_err(io::Error::other)
     }
 
-    /// Remembers what is confirmed from now on: whatever becomes of the process, and if it `syncs`, of the machine.
-    pub fn confirm(&self, confirmed: &Confirmed, syncs: bool) -> io::Result<()> {
-        let bytes = encode(confirmed, self.boot, syncs);
+    /// Remembers what is confirmed from now on: whatever becomes of the process, and if it `sync`, of the machine.
+    pub fn save_state(&self, state: &WitnessState, sync: bool) -> io::Result<()> {
+        let bytes = encode(state, self.boot, sync);
         self.file.write_all_at(&bytes, 0)?;
-        if syncs {
+        if sync {
             self.file.sync_data()?;
         }
         Ok(())
@@ -129,55 +132,55 @@ impl WitnessStore {
 
 fn directory_error(directory: &RealDirectory, source: io::Error) -> OpenError {
     use crate::disk::Directory as _;
-    directory.failed("open", NAME, source).into()
+    directory.file_error("open", NAME, source).into()
 }
 
-fn encode(confirmed: &Confirmed, boot: BootId, is_synced: bool) -> Vec<u8> {
+fn encode(state: &WitnessState, boot: BootId, is_synced: bool) -> Vec<u8> {
     let mut servers = Vec::new();
-    confirmed.servers.encode(&mut servers);
-    let layout = Layout {
-        cluster: confirmed.cluster,
+    state.servers.encode(&mut servers);
+    let layout = OnDisk {
+        cluster: state.cluster,
         boot,
-        term: confirmed.place.term,
-        records: confirmed.place.records,
-        number: confirmed.number,
-        generation: confirmed.generation,
+        term: state.position.term,
+        records: state.position.index,
+        number: state.number,
+        generation: state.generation,
         is_synced,
         bytes: servers.len() as u32,
     };
     let mut bytes = preamble::encode(MAGIC, VERSION, &layout, BYTES);
-    bytes[SERVERS_AT..SERVERS_AT + servers.len()].copy_from_slice(&servers);
+    bytes[SERVERS_OFFSET..SERVERS_OFFSET + servers.len()].copy_from_slice(&servers);
     preamble::write_checksum(&mut bytes);
     bytes
 }
 
 /// Damage is the same as having forgotten: the others know.
-fn decode(bytes: &[u8], boot: BootId) -> Option<(Confirmed, bool)> {
-    let other = "it does not begin with PLURIXWI";
-    let layout: Layout = preamble::decode(bytes, MAGIC, VERSION, other).ok()?;
-    let servers = bytes[SERVERS_AT..].get(..layout.bytes as usize)?;
-    let confirmed = Confirmed {
+fn decode(bytes: &[u8], boot: BootId) -> Option<(WitnessState, bool)> {
+    let bad_magic = "it does not begin with PLURIXWI";
+    let layout: OnDisk = preamble::decode(bytes, MAGIC, VERSION, bad_magic).ok()?;
+    let servers = bytes[SERVERS_OFFSET..].get(..layout.bytes as usize)?;
+    let state = WitnessState {
         cluster: layout.cluster,
-        place: Place {
+        position: LogId {
             term: layout.term,
-            records: layout.records,
+            index: layout.records,
         },
         number: layout.number,
         generation: layout.generation,
         servers: Servers::decode(servers)?,
     };
-    Some((confirmed, layout.is_synced || layout.boot == boot))
+    Some((state, layout.is_synced || layout.boot == boot))
 }
 
 #[cfg(test)]
 mod tests {
     use plurix_wire::ServerId;
-    use plurix_wire::servers::{Role, Server};
+    use plurix_wire::server_membership::{Role, Server};
 
     use super::*;
 
     #[test]
-    fn what_was_confirmed_is_found_unless_the_power_has_failed() {
+    fn state_is_trusted_after_reboot_only_if_synced() {
         let dir = tempfile::tempdir().unwrap();
         let [boot, later] = [BootId([1; 16]), BootId([2; 16])];
         let server = Server {
@@ -185,11 +188,11 @@ mod tests {
             role: Role::Voter,
             address: "one:7700".to_owned(),
         };
-        let confirmed = Confirmed {
+        let state = WitnessState {
             cluster: ClusterId([3; 16]),
-            place: Place {
+            position: LogId {
                 term: Term(4),
-                records: 500,
+                index: 500,
             },
             number: CommitNumber(60),
             generation: Generation(1),
@@ -200,14 +203,14 @@ mod tests {
         };
         let (store, found) = WitnessStore::open(dir.path(), boot).unwrap();
         assert!(found.is_none());
-        store.confirm(&confirmed, false).unwrap();
+        store.save_state(&state, false).unwrap();
         drop(store);
         let open = |boot| WitnessStore::open(dir.path(), boot).unwrap();
-        assert_eq!(open(boot).1, Some((confirmed.clone(), true)));
+        assert_eq!(open(boot).1, Some((state.clone(), true)));
         let (store, found) = open(later);
-        assert_eq!(found, Some((confirmed.clone(), false)));
-        store.confirm(&confirmed, true).unwrap();
+        assert_eq!(found, Some((state.clone(), false)));
+        store.save_state(&state, true).unwrap();
         drop(store);
-        assert_eq!(open(boot).1, Some((confirmed, true)));
+        assert_eq!(open(boot).1, Some((state, true)));
     }
 }

@@ -23,10 +23,10 @@ impl<J: Send + 'static, O: Send + 'static> Worker<J, O> {
         mut work: impl FnMut(J) -> O + Send + 'static,
         done: impl Fn() + Send + 'static,
     ) -> io::Result<Self> {
-        let (jobs, todo) = channel();
+        let (jobs, queue) = channel();
         let (send, outcomes) = channel();
         let thread = thread::Builder::new().name(name.into()).spawn(move || {
-            for job in todo {
+            for job in queue {
                 // A store that is being dropped waits for no outcome.
                 let _ = send.send(work(job));
                 done();
@@ -49,13 +49,13 @@ impl<J: Send + 'static, O: Send + 'static> Worker<J, O> {
         match self.outcomes.try_recv() {
             Ok(outcome) => Some(Ok(outcome)),
             Err(TryRecvError::Empty) => None,
-            Err(TryRecvError::Disconnected) => Some(Err(gone())),
+            Err(TryRecvError::Disconnected) => Some(Err(worker_exited())),
         }
     }
 
     /// Waits for the next outcome.
     pub(crate) fn wait(&self) -> io::Result<O> {
-        self.outcomes.recv().map_err(|_| gone())
+        self.outcomes.recv().map_err(|_| worker_exited())
     }
 }
 
@@ -69,6 +69,6 @@ impl<J, O> Drop for Worker<J, O> {
     }
 }
 
-fn gone() -> io::Error {
+fn worker_exited() -> io::Error {
     io::Error::other("a thread that works for the log has ended")
 }

@@ -6,8 +6,10 @@ use std::{fmt, io};
 
 use super::files::{Process, SimulatedFiles};
 use super::{Contents, Snapshot};
-use crate::directory::UNFINISHED;
-use crate::disk::{Directory, Disk, Job, LockError, NewSegment, SegmentFile, Unsynced, copied};
+use crate::directory::TEMP_SUFFIX;
+use crate::disk::{
+    Directory, Disk, Job, LockError, NewSegment, SegmentFile, UnsyncedRange, clone_result,
+};
 
 /// One process's view of a [`Machine`](super::Machine)'s directory.
 pub struct SimulatedDisk {
@@ -23,7 +25,7 @@ pub struct SimulatedDisk {
     jobs: VecDeque<Job>,
     polls_left: u32,
     /// The file that background work has begun.
-    begun: Option<String>,
+    pending_file: Option<String>,
 }
 
 impl SimulatedDisk {
@@ -36,11 +38,11 @@ impl SimulatedDisk {
             synced: None,
             jobs: VecDeque::new(),
             polls_left: 0,
-            begun: None,
+            pending_file: None,
         }
     }
 
-    fn end_sync(&self, files: &[(String, Snapshot)]) -> io::Result<()> {
+    fn complete_sync(&self, files: &[(String, Snapshot)]) -> io::Result<()> {
         let mut state = self.process.machine.state();
         for (name, snapshot) in files {
             state.operation(self.process.id)?;
@@ -56,11 +58,11 @@ impl SimulatedDisk {
         Ok(())
     }
 
-    fn do_job(&mut self) {
+    fn run_next_job(&mut self) {
         if let Some(job) = self.jobs.pop_front() {
             job(&mut SimulatedFiles {
                 process: &self.process,
-                begun: &mut self.begun,
+                pending_file: &mut self.pending_file,
             });
             self.polls_left = self.process.machine.state().job_polls;
         }
@@ -113,21 +115,21 @@ impl Disk for SimulatedDisk {
         &mut self,
         name: &str,
         bytes: u64,
-        _at: u64,
+        _offset: u64,
         _cold: bool,
     ) -> io::Result<SimulatedSegment> {
         let mut state = self.process.step()?;
         assert_eq!(
-            state.file(name)?.seen.len() as u64,
+            state.file(name)?.cached.len() as u64,
             bytes,
             "a segment is opened whole"
         );
         Ok(self.segment(name))
     }
 
-    fn rewrite(&mut self, part: &Unsynced) -> io::Result<()> {
-        self.process.step()?.rewrite(part)?;
-        self.process.step()?.sync(&part.name)
+    fn rewrite(&mut self, range: &UnsyncedRange) -> io::Result<()> {
+        self.process.step()?.rewrite(range)?;
+        self.process.step()?.sync(&range.name)
     }
 
     fn free_bytes(&self) -> Option<u64> {
@@ -136,23 +138,23 @@ impl Disk for SimulatedDisk {
 
     fn create(&mut self, segment: NewSegment) -> io::Result<SimulatedSegment> {
         let mut state = self.process.machine.state();
-        let unfinished = format!("{}{UNFINISHED}", segment.name);
+        let temp_name = format!("{}{TEMP_SUFFIX}", segment.name);
         state.operation(self.process.id)?;
         // As much as fits is there until it turns out that the rest does not.
-        let taken = match state.take(segment.bytes) {
+        let taken = match state.allocate(segment.bytes) {
             Err(error) if error.kind() == io::ErrorKind::StorageFull => state.free_bytes.take(),
             other => other.map(|()| None)?,
         };
         let mut bytes = segment.header;
         bytes.resize(taken.unwrap_or(segment.bytes) as usize, 0);
         let file = Contents::synced(bytes);
-        state.files.insert(unfinished.clone(), file);
+        state.files.insert(temp_name.clone(), file);
         if taken.is_some() {
             state.free_bytes = Some(0);
         }
         // Who dies here leaves the unfinished file behind.
         state.operation(self.process.id)?;
-        let file = state.files.remove(&unfinished).expect("just made");
+        let file = state.files.remove(&temp_name).expect("just made");
         if taken.is_some() {
             state.free_bytes = taken;
             return Err(io::ErrorKind::StorageFull.into());
@@ -181,18 +183,18 @@ impl Disk for SimulatedDisk {
         self.retired.push(file);
     }
 
-    fn start_sync(&mut self, file: &SimulatedSegment, earlier: Vec<Unsynced>) {
+    fn start_sync(&mut self, file: &SimulatedSegment, earlier: Vec<UnsyncedRange>) {
         assert!(self.syncing.is_none(), "one sync is under way at a time");
         let mut state = self.process.machine.state();
-        for part in &earlier {
+        for range in &earlier {
             // Who is dead, or whose file was removed, learns it from the sync.
             let alive = state.operation(self.process.id);
-            let _ = alive.and_then(|()| state.rewrite(part));
+            let _ = alive.and_then(|()| state.rewrite(range));
         }
         let retired = self.retired.drain(..).map(|file| file.name);
         let names = earlier
             .into_iter()
-            .map(|part| part.name)
+            .map(|range| range.name)
             .chain(retired)
             .chain([file.name.clone()]);
         // Of a file that was removed there is nothing left to bring on disk.
@@ -208,7 +210,7 @@ impl Disk for SimulatedDisk {
     fn poll_sync(&mut self) -> Option<io::Result<()>> {
         match self.syncing.take() {
             None => {}
-            Some((files, 0)) => self.synced = Some(self.end_sync(&files)),
+            Some((files, 0)) => self.synced = Some(self.complete_sync(&files)),
             Some((files, polls)) => self.syncing = Some((files, polls - 1)),
         }
         self.synced.take()
@@ -217,31 +219,31 @@ impl Disk for SimulatedDisk {
     fn finish_syncs(&mut self) -> io::Result<()> {
         let mut ended = Ok(());
         if let Some((files, _)) = self.syncing.take() {
-            let outcome = self.end_sync(&files);
-            ended = copied(&outcome);
+            let outcome = self.complete_sync(&files);
+            ended = clone_result(&outcome);
             self.synced = Some(outcome);
         }
         ended?;
         self.retired.drain(..).try_for_each(|mut file| file.sync())
     }
 
-    fn start(&mut self, job: Job) {
+    fn start_job(&mut self, job: Job) {
         if self.jobs.is_empty() {
             self.polls_left = self.process.machine.state().job_polls;
         }
         self.jobs.push_back(job);
     }
 
-    fn advance(&mut self) {
+    fn poll_jobs(&mut self) {
         match self.polls_left.checked_sub(1) {
             Some(left) if !self.jobs.is_empty() => self.polls_left = left,
-            _ => self.do_job(),
+            _ => self.run_next_job(),
         }
     }
 
     fn drain(&mut self) {
         while !self.jobs.is_empty() {
-            self.do_job();
+            self.run_next_job();
         }
     }
 }
@@ -254,9 +256,9 @@ pub struct SimulatedSegment {
 }
 
 impl SegmentFile for SimulatedSegment {
-    fn write(&mut self, at: u64, bytes: &[u8]) {
+    fn write(&mut self, offset: u64, bytes: &[u8]) {
         let mut state = self.process.machine.state();
-        let mut at = at as usize;
+        let mut offset = offset as usize;
         for word in bytes.chunks(8) {
             if !state.step(self.process.id) {
                 return;
@@ -264,17 +266,17 @@ impl SegmentFile for SimulatedSegment {
             state
                 .file(&self.name)
                 .expect("an open segment is not removed")
-                .store(at, word);
-            at += word.len();
+                .store(offset, word);
+            offset += word.len();
         }
     }
 
-    fn publish(&mut self, at: u64, word: u64) {
+    fn publish(&mut self, offset: u64, word: u64) {
         assert!(
-            at.is_multiple_of(8),
+            offset.is_multiple_of(8),
             "only an aligned word is stored in one piece"
         );
-        self.write(at, &word.to_le_bytes());
+        self.write(offset, &word.to_le_bytes());
     }
 
     fn sync(&mut self) -> io::Result<()> {

@@ -8,7 +8,7 @@ use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use super::{Contents, Machine, State};
-use crate::directory::UNFINISHED;
+use crate::directory::TEMP_SUFFIX;
 use crate::disk::{Directory, Files};
 use crate::error::FileError;
 
@@ -40,48 +40,50 @@ impl Directory for Process {
     fn length(&self, name: &str) -> Result<u64, FileError> {
         let mut state = self.machine.state();
         let file = state.file(name);
-        let file = file.map_err(|error| self.failed("read", name, error))?;
-        Ok(file.seen.len() as u64)
+        let file = file.map_err(|error| self.file_error("read", name, error))?;
+        Ok(file.cached.len() as u64)
     }
 
-    fn read(&self, name: &str, skip: Range<u64>, into: &mut Vec<u8>) -> Result<(), FileError> {
+    fn read(&self, name: &str, skip: Range<u64>, buffer: &mut Vec<u8>) -> Result<(), FileError> {
         let mut state = self.machine.state();
         let file = state.file(name);
-        let seen = &file.map_err(|error| self.failed("read", name, error))?.seen;
-        let end = seen
+        let cached = &file
+            .map_err(|error| self.file_error("read", name, error))?
+            .cached;
+        let end = cached
             .iter()
             .rposition(|&byte| byte != 0)
             .map_or(0, |last| last + 1);
-        into.clear();
-        into.extend_from_slice(&seen[..end]);
-        if let Some(skipped) = into.get_mut(skip.start as usize..end.min(skip.end as usize)) {
+        buffer.clear();
+        buffer.extend_from_slice(&cached[..end]);
+        if let Some(skipped) = buffer.get_mut(skip.start as usize..end.min(skip.end as usize)) {
             skipped.fill(0);
         }
         Ok(())
     }
 
-    fn read_at(&self, name: &str, at: u64, into: &mut [u8]) -> Result<(), FileError> {
+    fn read_at(&self, name: &str, offset: u64, buffer: &mut [u8]) -> Result<(), FileError> {
         let mut state = self.machine.state();
         let mut read = || {
             state.check_alive(self.id)?;
-            let seen = &state.file(name)?.seen;
-            let bytes = usize::try_from(at)
+            let cached = &state.file(name)?.cached;
+            let bytes = usize::try_from(offset)
                 .ok()
-                .and_then(|at| seen.get(at..)?.get(..into.len()));
-            into.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
+                .and_then(|offset| cached.get(offset..)?.get(..buffer.len()));
+            buffer.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
             Ok(())
         };
-        read().map_err(|error| self.failed("read", name, error))
+        read().map_err(|error| self.file_error("read", name, error))
     }
 
     fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), FileError> {
         let replaced = self.step().and_then(|mut state| state.replace(name, bytes));
-        replaced.map_err(|error| self.failed("write", name, error))
+        replaced.map_err(|error| self.file_error("write", name, error))
     }
 
     fn remove(&self, name: &str) -> Result<(), FileError> {
         let removed = self.step().and_then(|mut state| state.remove(name));
-        removed.map_err(|error| self.failed("remove", name, error))
+        removed.map_err(|error| self.file_error("remove", name, error))
     }
 
     fn now(&self) -> Duration {
@@ -93,7 +95,7 @@ impl Directory for Process {
 pub(super) struct SimulatedFiles<'a> {
     pub(super) process: &'a Process,
     /// The name of the file begun.
-    pub(super) begun: &'a mut Option<String>,
+    pub(super) pending_file: &'a mut Option<String>,
 }
 
 impl Files for SimulatedFiles<'_> {
@@ -102,52 +104,52 @@ impl Files for SimulatedFiles<'_> {
     }
 
     fn create(&mut self, name: &str) -> io::Result<()> {
-        self.give_up();
+        self.abort();
         let mut state = self.process.step()?;
-        state.take(0)?;
-        let unfinished = format!("{name}{UNFINISHED}");
-        state.files.insert(unfinished, Contents::default());
-        *self.begun = Some(name.to_owned());
+        state.allocate(0)?;
+        let temp_name = format!("{name}{TEMP_SUFFIX}");
+        state.files.insert(temp_name, Contents::default());
+        *self.pending_file = Some(name.to_owned());
         Ok(())
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let unfinished = format!("{}{UNFINISHED}", begun(self.begun)?);
+        let temp_name = format!("{}{TEMP_SUFFIX}", require_pending(self.pending_file)?);
         let mut state = self.process.step()?;
-        state.take(bytes.len() as u64)?;
-        state.file(&unfinished)?.append(bytes);
+        state.allocate(bytes.len() as u64)?;
+        state.file(&temp_name)?.append(bytes);
         Ok(())
     }
 
     fn finish(&mut self) -> io::Result<()> {
-        let name = begun(self.begun)?;
-        let unfinished = format!("{name}{UNFINISHED}");
+        let name = require_pending(self.pending_file)?;
+        let temp_name = format!("{name}{TEMP_SUFFIX}");
         let mut state = self.process.step()?;
         state.sync_outcome()?;
         state.operation(self.process.id)?;
         let mut contents = state
             .files
-            .remove(&unfinished)
+            .remove(&temp_name)
             .ok_or(io::ErrorKind::NotFound)?;
         contents.sync();
         state.files.insert(name, contents);
-        *self.begun = None;
+        *self.pending_file = None;
         Ok(())
     }
 
-    fn give_up(&mut self) {
-        if let Some(name) = self.begun.take()
+    fn abort(&mut self) {
+        if let Some(name) = self.pending_file.take()
             && let Ok(mut state) = self.process.step()
         {
-            let unfinished = format!("{name}{UNFINISHED}");
-            let removed = state.files.remove(&unfinished);
-            state.give_back(removed.map_or(0, |removed| removed.seen.len() as u64));
+            let temp_name = format!("{name}{TEMP_SUFFIX}");
+            let removed = state.files.remove(&temp_name);
+            state.release(removed.map_or(0, |removed| removed.cached.len() as u64));
         }
     }
 }
 
-fn begun(begun: &Option<String>) -> io::Result<String> {
-    begun
+fn require_pending(require_pending: &Option<String>) -> io::Result<String> {
+    require_pending
         .clone()
         .ok_or_else(|| io::Error::other("no file was begun"))
 }

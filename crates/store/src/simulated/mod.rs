@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 pub use disk::{SimulatedDisk, SimulatedSegment};
 
-use crate::disk::Unsynced;
+use crate::disk::UnsyncedRange;
 use files::Process;
 
 /// What a power cut keeps or loses in one piece.
@@ -68,7 +68,7 @@ const PAGE_BYTES: usize = 4096;
 
 #[derive(Debug, Default)]
 struct Contents {
-    seen: Vec<u8>,
+    cached: Vec<u8>,
     on_disk: Vec<u8>,
     /// Pages that the next sync writes.
     dirty: BTreeSet<usize>,
@@ -80,18 +80,18 @@ impl Contents {
     fn synced(bytes: Vec<u8>) -> Self {
         Self {
             on_disk: bytes.clone(),
-            seen: bytes,
+            cached: bytes,
             ..Self::default()
         }
     }
 
-    fn store(&mut self, at: usize, bytes: &[u8]) {
-        self.seen[at..at + bytes.len()].copy_from_slice(bytes);
-        self.touch(at..at + bytes.len());
+    fn store(&mut self, offset: usize, bytes: &[u8]) {
+        self.cached[offset..offset + bytes.len()].copy_from_slice(bytes);
+        self.mark_dirty(offset..offset + bytes.len());
     }
 
     /// Bytes were stored, though they may be the same as before.
-    fn touch(&mut self, range: Range<usize>) {
+    fn mark_dirty(&mut self, range: Range<usize>) {
         for page in range.start / PAGE_BYTES..range.end.div_ceil(PAGE_BYTES) {
             if self.dirty.insert(page) {
                 self.lost.remove(&page);
@@ -101,20 +101,20 @@ impl Contents {
 
     /// Makes the file longer by `bytes`.
     fn append(&mut self, bytes: &[u8]) {
-        let at = self.seen.len();
-        self.seen.resize(at + bytes.len(), 0);
-        self.on_disk.resize(at + bytes.len(), 0);
-        self.store(at, bytes);
+        let offset = self.cached.len();
+        self.cached.resize(offset + bytes.len(), 0);
+        self.on_disk.resize(offset + bytes.len(), 0);
+        self.store(offset, bytes);
     }
 
     fn page(&self, page: usize) -> Range<usize> {
-        page * PAGE_BYTES..self.seen.len().min((page + 1) * PAGE_BYTES)
+        page * PAGE_BYTES..self.cached.len().min((page + 1) * PAGE_BYTES)
     }
 
     fn sync(&mut self) {
         for page in std::mem::take(&mut self.dirty) {
             let range = self.page(page);
-            self.on_disk[range.clone()].copy_from_slice(&self.seen[range]);
+            self.on_disk[range.clone()].copy_from_slice(&self.cached[range]);
         }
     }
 
@@ -123,7 +123,7 @@ impl Contents {
     }
 
     fn snapshot(&self) -> Snapshot {
-        let copied = |&page: &usize| (page, self.seen[self.page(page)].to_vec());
+        let copied = |&page: &usize| (page, self.cached[self.page(page)].to_vec());
         Snapshot(self.dirty.iter().map(copied).collect())
     }
 
@@ -132,12 +132,12 @@ impl Contents {
     fn sync_snapshot(&mut self, Snapshot(pages): &Snapshot) {
         for (page, bytes) in pages {
             let range = self.page(*page);
-            for (at, &byte) in range.clone().zip(bytes) {
-                if self.seen[at] == byte {
-                    self.on_disk[at] = byte;
+            for (offset, &byte) in range.clone().zip(bytes) {
+                if self.cached[offset] == byte {
+                    self.on_disk[offset] = byte;
                 }
             }
-            if self.seen[range.clone()] == self.on_disk[range] {
+            if self.cached[range.clone()] == self.on_disk[range] {
                 self.dirty.remove(page);
             }
         }
@@ -147,7 +147,7 @@ impl Contents {
     /// be written.
     fn fail_to_sync_snapshot(&mut self, Snapshot(pages): &Snapshot) {
         for (page, bytes) in pages {
-            if self.seen[self.page(*page)] == **bytes && self.dirty.remove(page) {
+            if self.cached[self.page(*page)] == **bytes && self.dirty.remove(page) {
                 self.lost.insert(*page);
             }
         }
@@ -188,13 +188,13 @@ impl State {
     fn list(&self, directory: &str) -> Vec<String> {
         let mut entries: Vec<String> = Vec::new();
         for name in self.files.keys() {
-            let inside = match directory {
+            let relative = match directory {
                 "" => Some(name.as_str()),
                 _ => name
                     .strip_prefix(directory)
                     .and_then(|rest| rest.strip_prefix('/')),
             };
-            if let Some(entry) = inside.and_then(|inside| inside.split('/').next()) {
+            if let Some(entry) = relative.and_then(|relative| relative.split('/').next()) {
                 entries.push(entry.into());
             }
         }
@@ -204,18 +204,18 @@ impl State {
 
     fn replace(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
         // The new file lies beside the old one until it takes its place.
-        self.take(bytes.len() as u64)?;
+        self.allocate(bytes.len() as u64)?;
         let old = self
             .files
             .insert(name.into(), Contents::synced(bytes.to_vec()));
-        self.give_back(old.map_or(0, |old| old.seen.len() as u64));
+        self.release(old.map_or(0, |old| old.cached.len() as u64));
         Ok(())
     }
 
     fn remove(&mut self, name: &str) -> io::Result<()> {
-        let bytes = self.file(name)?.seen.len() as u64;
+        let bytes = self.file(name)?.cached.len() as u64;
         self.files.remove(name);
-        self.give_back(bytes);
+        self.release(bytes);
         Ok(())
     }
 
@@ -243,14 +243,14 @@ impl State {
         }
     }
 
-    fn rewrite(&mut self, part: &Unsynced) -> io::Result<()> {
-        let file = self.file(&part.name)?;
-        file.touch(0..1);
-        file.touch(part.bytes.start as usize..part.bytes.end as usize);
+    fn rewrite(&mut self, range: &UnsyncedRange) -> io::Result<()> {
+        let file = self.file(&range.name)?;
+        file.mark_dirty(0..1);
+        file.mark_dirty(range.bytes.start as usize..range.bytes.end as usize);
         Ok(())
     }
 
-    fn take(&mut self, bytes: u64) -> io::Result<()> {
+    fn allocate(&mut self, bytes: u64) -> io::Result<()> {
         if self.fail_writes {
             return Err(io::Error::other("simulated failure of a write"));
         }
@@ -262,7 +262,7 @@ impl State {
         Ok(())
     }
 
-    fn give_back(&mut self, bytes: u64) {
+    fn release(&mut self, bytes: u64) {
         if let Some(free) = &mut self.free_bytes {
             *free += bytes;
         }
@@ -303,13 +303,13 @@ impl Machine {
     }
 
     /// Takes [`kill_after`](Self::kill_after) back.
-    pub fn live_on(&self) {
+    pub fn cancel_kill(&self) {
         self.state().steps_left = None;
     }
 
     /// Whether the steps granted by [`kill_after`](Self::kill_after) are used up.
     #[must_use]
-    pub fn is_dead(&self) -> bool {
+    pub fn is_killed(&self) -> bool {
         self.state().steps_left == Some(0)
     }
 
@@ -323,21 +323,21 @@ impl Machine {
     /// file's name and the piece's offset whether it had reached the disk.
     pub fn power_cut(&self, granularity: Granularity, mut keep: impl FnMut(&str, u64) -> bool) {
         self.kill();
-        let piece = granularity.bytes();
+        let granule = granularity.bytes();
         for (name, contents) in &mut self.state().files {
             for page in std::mem::take(&mut contents.lost) {
                 let range = contents.page(page);
-                contents.seen[range.clone()].copy_from_slice(&contents.on_disk[range]);
+                contents.cached[range.clone()].copy_from_slice(&contents.on_disk[range]);
             }
             for page in std::mem::take(&mut contents.dirty) {
                 let Range { start, end } = contents.page(page);
-                for at in (start..end).step_by(piece) {
-                    let range = at..(at + piece).min(end);
-                    let differs = contents.seen[range.clone()] != contents.on_disk[range.clone()];
-                    if differs && keep(name, at as u64) {
-                        contents.on_disk[range.clone()].copy_from_slice(&contents.seen[range]);
+                for offset in (start..end).step_by(granule) {
+                    let range = offset..(offset + granule).min(end);
+                    let differs = contents.cached[range.clone()] != contents.on_disk[range.clone()];
+                    if differs && keep(name, offset as u64) {
+                        contents.on_disk[range.clone()].copy_from_slice(&contents.cached[range]);
                     } else if differs {
-                        contents.seen[range.clone()].copy_from_slice(&contents.on_disk[range]);
+                        contents.cached[range.clone()].copy_from_slice(&contents.on_disk[range]);
                     }
                 }
             }
@@ -387,7 +387,7 @@ impl Machine {
         self.state()
             .files
             .get(name)
-            .map(|contents| contents.seen.clone())
+            .map(|contents| contents.cached.clone())
     }
 
     /// Puts a file there as it is, or another one in its place, on disk.
@@ -409,9 +409,9 @@ impl Machine {
     pub fn flip_bit(&self, name: &str, bit: u64) {
         let mut state = self.state();
         let contents = state.file(name).expect("the file exists");
-        let (at, mask) = ((bit / 8) as usize, 1 << (bit % 8));
-        contents.seen[at] ^= mask;
-        contents.on_disk[at] ^= mask;
+        let (offset, mask) = ((bit / 8) as usize, 1 << (bit % 8));
+        contents.cached[offset] ^= mask;
+        contents.on_disk[offset] ^= mask;
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

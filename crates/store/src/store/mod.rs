@@ -1,45 +1,47 @@
 //! The store of one page server: opens its directory, replays the log, and is then led through
 //! terms and generations.
 
-mod room;
+mod space;
 
-use plurix_wire::canary::{self, Canary};
-use plurix_wire::record::{Body, Record, Stamp};
-use plurix_wire::servers::Ballot;
+use plurix_wire::mutant::{self, Mutant};
+use plurix_wire::server_membership::HardState;
+use plurix_wire::wal_record::{Body, Record, Stamp};
 use plurix_wire::{CheckpointId, ClusterId, CommitNumber, Durability, Generation, Term};
 
-use crate::ballot;
-use crate::checkpoint::{self, Base, Checkpoints, CollectedPage, Cut, PassedOver, StoredPages};
+use crate::checkpoint::{
+    self, CheckpointRequest, Checkpoints, CollectedPage, RecoveryBase, Skipped, StoredPages,
+};
 use crate::directory;
 use crate::disk::Disk;
 use crate::error::{AppendError, CheckpointError, FileError, OpenError, ReplayError, RestoreError};
+use crate::hard_state;
 use crate::identity::{self, Identity};
-use crate::log::{Log, Space};
 use crate::manifest::Checkpoint;
 use crate::options::Options;
 use crate::repair;
-use crate::replay::{Recovered, Stop, Walk};
+use crate::replay::{LogReader, Recovered, Stop};
 use crate::segment;
-use room::Room;
-pub use room::{Outlook, Pressure};
+use crate::wal::{LogSpace, Wal};
+use space::SpaceMonitor;
+pub use space::{CheckpointEstimate, DiskPressure};
 
 /// A page server's disk. Locked until dropped; dropping it without the mark of an orderly end
-/// ([`Body::Clean`]) is like the death of the process.
+/// ([`Body::CleanShutdown`]) is like the death of the process.
 pub struct Store<D: Disk> {
     disk: D,
     options: Options,
     identity: Identity,
     checkpoints: Checkpoints,
     /// What is wrong with a manifest that was passed over.
-    passed_over: Vec<PassedOver>,
+    skipped: Vec<Skipped>,
     /// There once it was asked for.
-    base: Option<Base>,
+    base: Option<RecoveryBase>,
     /// There once the log was replayed.
-    log: Option<Log<D::File>>,
+    log: Option<Wal<D::File>>,
     /// The generation that must begin before the next commit.
-    pending: Option<Generation>,
-    leading: bool,
-    room: Room,
+    pending_generation: Option<Generation>,
+    is_writable: bool,
+    space_monitor: SpaceMonitor,
 }
 
 impl<D: Disk> Store<D> {
@@ -51,28 +53,31 @@ impl<D: Disk> Store<D> {
         options.check()?;
         let directory = &*disk.directory();
         // Once before anything is written there, and once when nobody else can change it.
-        directory::entries(directory)?;
+        directory::checked_entries(directory)?;
         directory::lock(&mut disk)?;
-        let identity = match directory::is_store(&directory::entries(directory)?) {
-            true => directory::existing_identity(directory, &options)?,
+        let identity = match directory::is_store(&directory::checked_entries(directory)?) {
+            true => directory::open_identity(directory, &options)?,
             false => directory::create_identity(directory, &options)?,
         };
-        let segments = directory::remove_unfinished(directory)?;
-        let (manifest, passed_over) = checkpoint::load(directory, identity.cluster)?;
+        let segments = directory::remove_temp_files(directory)?;
+        let (manifest, skipped) = checkpoint::load(directory, identity.cluster)?;
         if segments == 0 && identity.term == Term(0) && manifest.checkpoints.is_empty() {
-            directory::create_log(&mut disk, options.shape(identity.cluster).first_segment())?;
+            directory::create_log(
+                &mut disk,
+                options.segment_config(identity.cluster).first_segment(),
+            )?;
         }
         Ok(Self {
             checkpoints: Checkpoints::new(manifest, &options),
             disk,
             options,
             identity,
-            passed_over,
+            skipped,
             base: None,
             log: None,
-            pending: None,
-            leading: false,
-            room: Room::default(),
+            pending_generation: None,
+            is_writable: false,
+            space_monitor: SpaceMonitor::default(),
         })
     }
 
@@ -87,49 +92,52 @@ impl<D: Disk> Store<D> {
     ///
     /// # Panics
     /// If the [`base`](Self::base) was asked for before.
-    pub fn go_back(&mut self, to: Option<CheckpointId>) -> Result<Checkpoint, RestoreError> {
+    pub fn roll_back(&mut self, to: Option<CheckpointId>) -> Result<Checkpoint, RestoreError> {
         assert!(self.base.is_none(), "it is decided where to start from");
-        let shape = self.options.shape(self.identity.cluster);
-        let way = self
+        let config = self.options.segment_config(self.identity.cluster);
+        let rollback = self
             .checkpoints
-            .prepare_to_go_back(&mut self.disk, to, &shape)?;
-        let cuts = self.checkpoints().iter().map(|known| known.cut.generation);
-        let used = cuts.fold(self.identity.generation, Generation::max);
+            .prepare_rollback(&mut self.disk, to, &config)?;
+        let generations = self
+            .checkpoints()
+            .iter()
+            .map(|known| known.stamp.generation);
+        let used = generations.fold(self.identity.generation, Generation::max);
         let identity = Identity {
             generation: used.next(),
             ..self.identity
         };
         self.replace_identity(identity)
             .map_err(RestoreError::Identity)?;
-        self.checkpoints.go_back(&mut self.disk, way)
+        self.checkpoints.commit_rollback(&mut self.disk, rollback)
     }
 
     /// As [`go_back`](Self::go_back), to the newest checkpoint that can be used.
     ///
     /// # Errors
     /// [`RestoreError`]; the heap is then as it was.
-    pub fn go_back_whole(&mut self) -> Result<Checkpoint, RestoreError> {
+    pub fn roll_back_to_newest_usable(&mut self) -> Result<Checkpoint, RestoreError> {
         let known: Vec<_> = self.checkpoints().iter().map(|known| known.id).collect();
         let mut unusable = None;
         for id in known.into_iter().rev() {
-            match self.go_back(Some(id)) {
+            match self.roll_back(Some(id)) {
                 Err(error @ RestoreError::Unusable { .. }) => {
                     unusable.get_or_insert(error);
                 }
-                gone => return gone,
+                result => return result,
             }
         }
         match unusable {
             Some(error) => Err(error),
-            None => self.go_back(None),
+            None => self.roll_back(None),
         }
     }
 
     /// The checkpoint to start from: the newest that is whole.
-    pub fn base(&mut self) -> &Base {
+    pub fn base(&mut self) -> &RecoveryBase {
         self.base.get_or_insert_with(|| {
             let mut base = self.checkpoints.restore(&self.disk);
-            base.passed_over.splice(0..0, self.passed_over.drain(..));
+            base.skipped.splice(0..0, self.skipped.drain(..));
             base
         })
     }
@@ -154,11 +162,11 @@ impl<D: Disk> Store<D> {
         self.replay_until(None, apply)
     }
 
-    /// As [`replay`](Self::replay); if the log has more records behind the base than `most`, it ends there from now
+    /// As [`replay`](Self::replay); if the log has more records behind the base than `max_records`, it ends there from now
     /// on. If the process ends meanwhile, the same is to be done again.
     pub fn replay_until<E>(
         &mut self,
-        most: Option<u64>,
+        max_records: Option<u64>,
         mut apply: impl FnMut(&Record) -> Result<(), E>,
     ) -> Result<Recovered, ReplayError>
     where
@@ -168,46 +176,50 @@ impl<D: Disk> Store<D> {
         let same_boot = self.identity.boot == self.options.boot;
         self.base();
         let base = self.base.as_ref().expect("asked for above");
-        self.checkpoints.begin_log(&mut self.disk, base)?;
-        if base.begins_log() && base.passed_over.is_empty() {
+        self.checkpoints.start_new_log(&mut self.disk, base)?;
+        if base.starts_new_log() && base.skipped.is_empty() {
             // A crash may have left the log of what was abandoned.
             self.checkpoints.remove_garbage(&mut self.disk);
         }
         let directory = self.disk.directory();
-        let mut walk = Walk::new(&*directory, self.identity.cluster, base, most)?;
-        let stop = walk.run(&mut apply)?;
-        let is_cut = stop == Stop::Cut;
-        let verdict = repair::judge(&mut walk, stop, same_boot, self.identity.term)?;
-        let (records, bytes, newest) = (walk.records, walk.bytes, walk.newest);
-        let (end, segment) = walk.into_end(same_boot);
+        let mut reader = LogReader::new(&*directory, self.identity.cluster, base, max_records)?;
+        let stop = reader.run(&mut apply)?;
+        let hit_limit = stop == Stop::Limit;
+        let tail = repair::classify_tail(&mut reader, stop, same_boot, self.identity.term)?;
+        let (records, bytes, newest) = (reader.records, reader.bytes, reader.newest);
+        let (end, segment) = reader.into_end(same_boot);
         let last = end.last;
-        let file = repair::cut(&mut self.disk, &end, &segment, newest, same_boot, is_cut)?;
-        let mut log = Log::new(file, end, self.options.shape(self.identity.cluster));
+        let file = repair::truncate(&mut self.disk, &end, &segment, newest, same_boot, hit_limit)?;
+        let mut log = Wal::new(
+            file,
+            end,
+            self.options.segment_config(self.identity.cluster),
+        );
         log.ensure_reserve(&mut self.disk);
         if self.options.durability == Durability::Durable {
             // What replay hands out may be shown to others from now on, so it must be on disk.
             log.sync(&mut self.disk).map_err(into_replay_error)?;
         }
         self.log = Some(log);
-        let new_generation = self.generation_due(&last, same_boot || verdict.ended_clean);
-        self.pending = new_generation.filter(|_| !self.options.is_replicated);
+        let new_generation = self.required_generation(&last, same_boot || tail.ended_clean);
+        self.pending_generation = new_generation.filter(|_| !self.options.is_replicated);
         Ok(Recovered {
             last,
             records,
             bytes,
-            ended_clean: verdict.ended_clean,
+            ended_clean: tail.ended_clean,
             same_boot,
-            torn: verdict.torn,
+            torn: tail.torn,
             new_generation,
         })
     }
 
     /// The records before the [`base`](Self::base), as far as the log still has them and a checkpoint says where they
-    /// begin, if so many are `behind` it: for other servers, which may lack some. None if they cannot be read.
+    /// begin, if so many are `replayed` it: for other servers, which may lack some. None if they cannot be read.
     #[must_use]
-    pub fn records_before_base(&self, behind: u64) -> Vec<Record> {
+    pub fn records_before_base(&self, replayed: u64) -> Vec<Record> {
         let newest = self.base.as_ref().and_then(|base| base.checkpoint.as_ref());
-        let Some(newest) = newest.filter(|newest| !newest.origin.begins_log()) else {
+        let Some(newest) = newest.filter(|newest| !newest.origin.starts_new_log()) else {
             return Vec::new();
         };
         let directory = self.disk.directory();
@@ -216,35 +228,35 @@ impl<D: Disk> Store<D> {
         let first = first.unwrap_or(u64::MAX);
         let mut earlier = None;
         let mut checkpoints = self.checkpoints().iter().rev();
-        let mut begins_log = false;
+        let mut starts_new_log = false;
         for checkpoint in checkpoints.by_ref().filter(|it| it.id < newest.id) {
             if checkpoint.position.segment < first {
                 break;
             }
             earlier = Some(checkpoint.clone());
-            begins_log = checkpoint.origin.begins_log();
-            if begins_log {
+            starts_new_log = checkpoint.origin.starts_new_log();
+            if starts_new_log {
                 break;
             }
         }
         if earlier.is_none() && first > 1 {
             return Vec::new();
         }
-        let base = Base {
+        let base = RecoveryBase {
             // The log has everything from the first record on, unless the heap went back since.
-            checkpoint: earlier.filter(|_| first > 1 || begins_log),
-            ..Base::default()
+            checkpoint: earlier.filter(|_| first > 1 || starts_new_log),
+            ..RecoveryBase::default()
         };
         let mut records = Vec::new();
-        let walk = Walk::new(&*directory, self.identity.cluster, &base, None);
-        let walked = walk.and_then(|mut walk| {
-            walk.run(&mut |record: &Record| {
+        let reader = LogReader::new(&*directory, self.identity.cluster, &base, None);
+        let stop = reader.and_then(|mut reader| {
+            reader.run(&mut |record: &Record| {
                 records.push(record.clone());
                 Ok::<(), std::convert::Infallible>(())
             })
         });
-        match walked {
-            Ok(Stop::End) => records.truncate(records.len().saturating_sub(behind as usize)),
+        match stop {
+            Ok(Stop::End) => records.truncate(records.len().saturating_sub(replayed as usize)),
             _ => records.clear(),
         }
         records
@@ -252,11 +264,11 @@ impl<D: Disk> Store<D> {
 
     /// The generation to begin after a log that ends with `last`. One that was due stays due until
     /// its record is on disk, which is before its first commit.
-    fn generation_due(&self, last: &Stamp, complete: bool) -> Option<Generation> {
+    fn required_generation(&self, last: &Stamp, nothing_lost: bool) -> Option<Generation> {
         let recorded = self.identity.generation;
         let memory = self.identity.durability == Durability::Memory;
-        let lost = memory && !complete && self.was_led();
-        if lost && !canary::strikes(Canary::ReuseNumber) {
+        let lost = memory && !nothing_lost && self.had_leader();
+        if lost && !mutant::triggers(Mutant::ReuseNumber) {
             // A generation that was recorded may have answered commits on the boot that ended,
             // although its own record is lost: its name is used up.
             return Some(recorded.max(last.generation).next());
@@ -274,23 +286,23 @@ impl<D: Disk> Store<D> {
     }
 
     /// What this server must not forget, if it is one of several.
-    pub fn ballot(&self) -> Result<Option<Ballot>, OpenError> {
-        ballot::load(&*self.disk.directory())
+    pub fn hard_state(&self) -> Result<Option<HardState>, OpenError> {
+        hard_state::load(&*self.disk.directory())
     }
 
     /// Brings that on disk.
-    pub fn cast(&mut self, ballot: &Ballot) -> Result<(), FileError> {
-        ballot::save(&*self.disk.directory(), ballot)
+    pub fn save_hard_state(&mut self, hard_state: &HardState) -> Result<(), FileError> {
+        hard_state::save(&*self.disk.directory(), hard_state)
     }
 
     /// Takes the heap of one of several page servers for itself, since the others are gone for good. What they had
     /// answered may be missing here, so a new generation begins.
-    pub fn leave_others(&mut self) -> Result<(), FileError> {
+    pub fn make_standalone(&mut self) -> Result<(), FileError> {
         self.replace_identity(Identity {
             generation: self.identity.generation.next(),
             ..self.identity
         })?;
-        self.disk.directory().remove(ballot::NAME)
+        self.disk.directory().remove(hard_state::NAME)
     }
 
     /// The newest generation that was, or had to be, begun here.
@@ -303,7 +315,7 @@ impl<D: Disk> Store<D> {
     ///
     /// # Panics
     /// If the log was not replayed.
-    pub fn follow(&mut self) -> Result<(), FileError> {
+    pub fn start_following(&mut self) -> Result<(), FileError> {
         let identity = Identity {
             term: self.identity.term.max(self.last().term),
             boot: self.options.boot,
@@ -312,7 +324,7 @@ impl<D: Disk> Store<D> {
             ..self.identity
         };
         self.replace_identity(identity)?;
-        self.leading = true;
+        self.is_writable = true;
         Ok(())
     }
 
@@ -330,43 +342,46 @@ impl<D: Disk> Store<D> {
     pub fn append(&mut self, record: &Record) -> Result<(), AppendError> {
         let is_control = match record.body {
             Body::Commit { .. }
-            | Body::Kept { .. }
-            | Body::LinePages { .. }
-            | Body::RecoveryLine { .. } => false,
+            | Body::RetainedCommit { .. }
+            | Body::TeamCheckpointChunk { .. }
+            | Body::TeamCheckpoint { .. } => false,
             Body::Joined(_)
             | Body::Left(_)
             | Body::Term
             | Body::Generation
-            | Body::Clean
+            | Body::CleanShutdown
             | Body::Servers(_) => true,
         };
         if is_control {
-            self.prepare(record)?;
+            self.prepare_control_record(record)?;
         }
-        assert!(self.leading, "a term is begun before anything is logged");
         assert!(
-            is_control || self.pending.is_none(),
+            self.is_writable,
+            "a term is begun before anything is logged"
+        );
+        assert!(
+            is_control || self.pending_generation.is_none(),
             "generation {:?} must begin before a commit",
-            self.pending
+            self.pending_generation
         );
         let log = self.log.as_mut().expect("a term is begun after the replay");
         log.append(&mut self.disk, record)?;
         if let Body::Generation = record.body {
-            self.pending = None;
+            self.pending_generation = None;
         }
         match record.body {
             // Who has lost the list of servers with its power would take itself for the only one.
-            Body::Generation | Body::Clean | Body::Servers(_) => self.sync().map(drop),
+            Body::Generation | Body::CleanShutdown | Body::Servers(_) => self.sync().map(drop),
             _ => Ok(()),
         }
     }
 
     /// Checks that there is room for a control record, and notes in the identity what must be known before
     /// the log has it: a term or a generation that somebody may have heard of is never begun again.
-    fn prepare(&mut self, record: &Record) -> Result<(), AppendError> {
-        let (bytes, room) = (record.encoded_bytes() as u64, self.control_room());
-        if bytes > room {
-            return Err(AppendError::NoRoom { bytes, room });
+    fn prepare_control_record(&mut self, record: &Record) -> Result<(), AppendError> {
+        let (bytes, available) = (record.encoded_bytes() as u64, self.control_capacity());
+        if bytes > available {
+            return Err(AppendError::NoSpace { bytes, available });
         }
         let Stamp {
             generation, term, ..
@@ -377,7 +392,7 @@ impl<D: Disk> Store<D> {
                 Identity {
                     term,
                     boot: self.options.boot,
-                    generation: self.pending.unwrap_or(known),
+                    generation: self.pending_generation.unwrap_or(known),
                     durability: self.options.durability,
                     ..self.identity
                 }
@@ -390,26 +405,26 @@ impl<D: Disk> Store<D> {
         };
         self.replace_identity(identity)
             .map_err(AppendError::Identity)?;
-        self.leading |= matches!(record.body, Body::Term);
+        self.is_writable |= matches!(record.body, Body::Term);
         Ok(())
     }
 
     /// Bytes ([`Record::encoded_bytes`]) that the next commit may take.
     #[must_use]
-    pub fn room(&self) -> u64 {
-        self.log().room()
+    pub fn commit_capacity(&self) -> u64 {
+        self.log().commit_capacity()
     }
 
     /// Bytes that the next control record may take: a reserve is kept for them when commits find
     /// no room any more.
     #[must_use]
-    pub fn control_room(&self) -> u64 {
-        self.log().free()
+    pub fn control_capacity(&self) -> u64 {
+        self.log().control_capacity()
     }
 
     /// Whether the log can go on, as of the last [`maintain`](Self::maintain).
     #[must_use]
-    pub fn space(&self) -> &Space {
+    pub fn space(&self) -> &LogSpace {
         self.log().space()
     }
 
@@ -466,10 +481,10 @@ impl<D: Disk> Store<D> {
     ///
     /// # Panics
     /// If one is running, or the cut is not the end of the log.
-    pub fn begin_checkpoint(&mut self, cut: Cut) -> CheckpointId {
-        assert_eq!(cut.stamp, self.last(), "the cut is where the log ends");
+    pub fn begin_checkpoint(&mut self, request: CheckpointRequest) -> CheckpointId {
+        assert_eq!(request.stamp, self.last(), "the cut is where the log ends");
         let position = self.log().position();
-        self.checkpoints.begin(&mut self.disk, cut, position)
+        self.checkpoints.begin(&mut self.disk, request, position)
     }
 
     /// Whether a checkpoint is being taken.
@@ -480,8 +495,8 @@ impl<D: Disk> Store<D> {
 
     /// How many pages the running checkpoint takes now, so that few wait for the disk.
     #[must_use]
-    pub fn checkpoint_room(&self) -> usize {
-        self.checkpoints.room()
+    pub fn checkpoint_capacity(&self) -> usize {
+        self.checkpoints.capacity()
     }
 
     /// Adds pages, as of the cut, to the running checkpoint. Each comes once.
@@ -503,28 +518,28 @@ impl<D: Disk> Store<D> {
     }
 
     /// Lets the running checkpoint go on; returns what became of it, once. The driver also asks for
-    /// [`poll_sync`](Self::poll_sync). It comes to exist only if its cut `is_final`: no other server's log will take
+    /// [`poll_sync`](Self::poll_sync). It comes to exist only if its cut `is_committed`: no other server's log will take
     /// it back.
     pub fn poll_checkpoint(
         &mut self,
-        is_final: bool,
+        is_committed: bool,
     ) -> Option<Result<Checkpoint, CheckpointError>> {
         let log = self.log.as_mut().expect("the log is replayed first");
         let outcome = self.checkpoints.poll(&mut self.disk, |position| {
-            is_final && log.is_synced(position)
+            is_committed && log.is_synced(position)
         })?;
         if outcome.is_ok() {
-            log.forget_before(self.checkpoints.log_needed_from());
+            log.forget_before(self.checkpoints.first_needed_segment());
             self.checkpoints.remove_garbage(&mut self.disk);
         }
         Some(outcome)
     }
 
-    /// Writes down that `image` is damaged: the next opening passes over every checkpoint made of it,
+    /// Writes down that `file_id` is damaged: the next opening passes over every checkpoint made of it,
     /// and starts from an older one and the log behind that. To be called before this process ends,
     /// for it cannot go on with pages that it cannot read.
-    pub fn condemn(&mut self, image: CheckpointId) -> Result<(), FileError> {
-        self.checkpoints.condemn(&mut self.disk, image)
+    pub fn mark_damaged(&mut self, file_id: CheckpointId) -> Result<(), FileError> {
+        self.checkpoints.mark_damaged(&mut self.disk, file_id)
     }
 
     /// Waits until all work in the background is done.
@@ -548,8 +563,8 @@ impl<D: Disk> Store<D> {
     /// [first term](Self::next_term) of one that is new or imported. If not, none is missing, even
     /// where a [generation must begin](Recovered::new_generation).
     #[must_use]
-    pub fn was_led(&self) -> bool {
-        self.identity.was_led()
+    pub fn had_leader(&self) -> bool {
+        self.identity.had_leader()
     }
 
     /// What this opening promises for an answered commit.
@@ -558,7 +573,7 @@ impl<D: Disk> Store<D> {
         self.options.durability
     }
 
-    fn log(&self) -> &Log<D::File> {
+    fn log(&self) -> &Wal<D::File> {
         self.log.as_ref().expect("the log is replayed first")
     }
 

@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use plurix_wire::{CheckpointId, Compression};
 
-use super::head::Head;
+use super::header::ExportHeader;
+use crate::checkpoint_file::writer::CheckpointFileWriter;
 use crate::disk::{Directory as _, Files};
 use crate::error::{CheckpointError, FileError, InspectError};
-use crate::image::writer::ImageWriter;
-use crate::inspect::{Inspection, Progress, Whole};
+use crate::inspect::{Inspector, OpenCheckpoint, Progress};
 use crate::manifest::Checkpoint;
 use crate::real::{RealDirectory, RealFiles};
 
 /// Pages that are written before somebody is told.
-const PAGES_AT_ONCE: u64 = 256;
+const PROGRESS_INTERVAL_PAGES: u64 = 256;
 
 /// How a checkpoint is exported.
 #[derive(Debug, Clone, Copy, Default)]
@@ -22,7 +22,7 @@ pub struct ExportOptions {
     /// How pages are stored.
     pub compression: Compression,
     /// A file of this name is replaced.
-    pub replaces: bool,
+    pub overwrite: bool,
 }
 
 /// A checkpoint that was exported.
@@ -34,7 +34,7 @@ pub struct Exported {
     pub bytes: u64,
 }
 
-impl Inspection {
+impl Inspector {
     /// Writes checkpoint `id`, or the newest, to `file`, which is there as a whole or not at all.
     pub fn export(
         &self,
@@ -43,33 +43,34 @@ impl Inspection {
         options: ExportOptions,
         progress: Progress<'_>,
     ) -> Result<Exported, InspectError> {
-        let bad = || InspectError::BadName {
+        let bad_name = || InspectError::BadName {
             file: file.to_owned(),
         };
         let name = file.file_name().and_then(|name| name.to_str());
-        let name = name.filter(|_| !file.is_dir()).ok_or_else(bad)?;
-        let free = || match file.try_exists() {
-            Ok(true) if !options.replaces => Err(InspectError::Exists {
+        let name = name.filter(|_| !file.is_dir()).ok_or_else(bad_name)?;
+        let check_not_exists = || match file.try_exists() {
+            Ok(true) if !options.overwrite => Err(InspectError::Exists {
                 file: file.to_owned(),
             }),
             _ => Ok(()),
         };
-        free()?;
+        check_not_exists()?;
         let checkpoint = self.checkpoint(id)?;
-        let whole = self.whole(checkpoint)?;
+        let source = self.open_checkpoint(checkpoint)?;
         let directory = RealDirectory::new(file.parent().unwrap_or(Path::new("")));
         let directory = Arc::new(directory);
         let files = RealFiles::new(Arc::clone(&directory));
-        let mut files = files.map_err(|error| refused(directory.failed("write", name, error)))?;
+        let mut files =
+            files.map_err(|error| write_error(directory.file_error("write", name, error)))?;
         let written = self
-            .write(&whole, checkpoint, &mut files, name, options, progress)
+            .write(&source, checkpoint, &mut files, name, options, progress)
             .and_then(|(writer, bytes)| {
-                free()?;
-                writer.finish(&mut files).map_err(refused)?;
+                check_not_exists()?;
+                writer.finish(&mut files).map_err(write_error)?;
                 Ok(bytes)
             });
         if written.is_err() {
-            files.give_up();
+            files.abort();
         }
         Ok(Exported {
             checkpoint: checkpoint.clone(),
@@ -79,32 +80,40 @@ impl Inspection {
 
     fn write(
         &self,
-        whole: &Whole<'_>,
+        source: &OpenCheckpoint<'_>,
         checkpoint: &Checkpoint,
         files: &mut dyn Files,
         name: &str,
         options: ExportOptions,
         progress: Progress<'_>,
-    ) -> Result<(ImageWriter, u64), InspectError> {
+    ) -> Result<(CheckpointFileWriter, u64), InspectError> {
         let identity = self.identity();
-        let head = Head::of(identity, checkpoint);
+        let header = ExportHeader::new(identity, checkpoint);
         let ids = (checkpoint.id, identity.cluster);
-        let mut writer = ImageWriter::begin(files, name, &head.encode(), ids, options.compression)
-            .map_err(refused)?;
-        let total = whole.locations.len();
-        for (page, done) in whole.locations.pages().zip(1..) {
-            let bytes = whole.page(page)?.expect("it was listed");
-            writer.page(files, page, &bytes).map_err(refused)?;
-            if done % PAGES_AT_ONCE == 0 || done == total {
+        let mut writer = CheckpointFileWriter::create_with_header(
+            files,
+            name,
+            &header.encode(),
+            ids,
+            options.compression,
+        )
+        .map_err(write_error)?;
+        let total = source.locations.len();
+        for (page, done) in source.locations.pages().zip(1..) {
+            let bytes = source.page(page)?.expect("it was listed");
+            writer
+                .write_page(files, page, &bytes)
+                .map_err(write_error)?;
+            if done % PROGRESS_INTERVAL_PAGES == 0 || done == total {
                 progress(done, total);
             }
         }
-        let written = writer.complete(files, checkpoint.cut, &whole.state);
-        let bytes = written.map_err(refused)?.record.bytes;
+        let written = writer.complete(files, checkpoint.stamp, &source.state);
+        let bytes = written.map_err(write_error)?.record.bytes;
         Ok((writer, bytes))
     }
 }
 
-fn refused(error: FileError) -> InspectError {
+fn write_error(error: FileError) -> InspectError {
     CheckpointError::from(error).into()
 }

@@ -7,17 +7,17 @@ use std::path::Path;
 
 use plurix_wire::{CheckpointId, ClusterId, Compression, Durability};
 
-use super::head::Head;
+use super::header::ExportHeader;
 use crate::checkpoint::{create_segment, run};
-use crate::directory::{self, LOCK};
+use crate::checkpoint_file::format::{self, Entry};
+use crate::checkpoint_file::reader::CheckpointFile;
+use crate::checkpoint_file::writer::{CheckpointFileWriter, WrittenFile};
+use crate::directory::{self, LOCK_FILE};
 use crate::disk::{Directory, Disk};
-use crate::error::{CheckpointError, FileError, ImageError, ImportError, OpenError};
+use crate::error::{CheckpointError, CheckpointFileError, FileError, ImportError, OpenError};
 use crate::identity::{self, BootId, Identity};
-use crate::image::format::{self, Entry};
-use crate::image::reader::Image;
-use crate::image::writer::{ImageWriter, Written};
 use crate::inspect::Progress;
-use crate::manifest::{self, Checkpoint, Manifest, Origin, Position};
+use crate::manifest::{self, Checkpoint, LogPosition, Manifest, Origin};
 use crate::options::Options;
 use crate::real::RealDirectory;
 use crate::segment;
@@ -25,7 +25,7 @@ use crate::segment;
 /// The only checkpoint of the new store.
 const ID: CheckpointId = CheckpointId(1);
 /// Pages that are read or written before somebody is told.
-const PAGES_AT_ONCE: usize = 256;
+const PROGRESS_INTERVAL_PAGES: usize = 256;
 
 /// How a checkpoint is imported.
 #[derive(Debug, Clone, Copy)]
@@ -46,14 +46,14 @@ pub struct Imported {
     /// Its checkpoint.
     pub checkpoint: Checkpoint,
     /// The checkpoint that the file was made of.
-    pub exported: CheckpointId,
+    pub source_id: CheckpointId,
 }
 
 /// An exported checkpoint of which every byte was read.
 struct Source<'a> {
-    image: Image<'a>,
+    reader: CheckpointFile<'a>,
     entries: Vec<Entry>,
-    head: Head,
+    header: ExportHeader,
 }
 
 /// Makes a store on `disk` of the exported checkpoint in `file`. All of the file is checked first.
@@ -66,56 +66,60 @@ pub fn import(
     options: ImportOptions,
     progress: Progress<'_>,
 ) -> Result<Imported, ImportError> {
-    let beside = RealDirectory::new(file.parent().unwrap_or(Path::new("")));
-    let source = Source::open(&beside, file, progress)?;
-    let cluster = options.cluster.unwrap_or(source.head.cluster);
-    let position = begin(disk, &source.head, options)?;
-    let made = make(&source, disk, cluster, position, progress);
-    if made.is_err() {
-        give_up(&*disk.directory(), [format::name(ID)]);
+    let parent = RealDirectory::new(file.parent().unwrap_or(Path::new("")));
+    let source = Source::open(&parent, file, progress)?;
+    let cluster = options.cluster.unwrap_or(source.header.cluster);
+    let position = prepare_directory(disk, &source.header, options)?;
+    let result = create_store(&source, disk, cluster, position, progress);
+    if result.is_err() {
+        clean_up(&*disk.directory(), [format::name(ID)]);
     }
-    made
+    result
 }
 
-/// Locks an empty directory for the heap of `head`, and makes the first segment of its log.
-pub(super) fn begin(
+/// Locks an empty directory for the heap of `header`, and makes the first segment of its log.
+pub(super) fn prepare_directory(
     disk: &mut impl Disk,
-    head: &Head,
+    header: &ExportHeader,
     options: ImportOptions,
-) -> Result<Position, ImportError> {
-    let cluster = options.cluster.unwrap_or(head.cluster);
-    let wished = Options::new(head.heap_bytes, cluster, BootId::NONE);
-    let wished = wished.with_segments(options.segment_bytes);
-    wished.check()?;
+) -> Result<LogPosition, ImportError> {
+    let cluster = options.cluster.unwrap_or(header.cluster);
+    let store_options = Options::new(header.heap_bytes, cluster, BootId::NONE);
+    let store_options = store_options.with_segment_size(options.segment_bytes);
+    store_options.check()?;
     let directory = &*disk.directory();
     check_empty(directory)?;
     directory::lock(disk)?;
     check_empty(directory)?;
-    let created = create_segment(disk, &Manifest::default(), &wished.shape(cluster));
+    let created = create_segment(
+        disk,
+        &Manifest::default(),
+        &store_options.segment_config(cluster),
+    );
     if created.is_err() {
-        give_up(directory, []);
+        clean_up(directory, []);
     }
     Ok(created?)
 }
 
 /// Removes what was made of a store that has no identity yet, with these files.
-pub(super) fn give_up(directory: &dyn Directory, images: impl IntoIterator<Item = String>) {
-    let made = [manifest::NAMES[0], manifest::NAMES[1]].map(str::to_owned);
-    for name in made.into_iter().chain(images).chain([segment::name(1)]) {
+pub(super) fn clean_up(directory: &dyn Directory, files: impl IntoIterator<Item = String>) {
+    let manifests = [manifest::NAMES[0], manifest::NAMES[1]].map(str::to_owned);
+    for name in manifests.into_iter().chain(files).chain([segment::name(1)]) {
         // What is not there need not be removed, and nobody takes what is left for a store.
         let _ = directory.remove(&name);
     }
 }
 
-/// Whose store is made of what `head` describes: to be written when all else is there.
-pub(super) fn identity(head: &Head, cluster: ClusterId) -> Identity {
+/// Whose store is made of what `header` describes: to be written when all else is there.
+pub(super) fn imported_identity(header: &ExportHeader, cluster: ClusterId) -> Identity {
     Identity {
         cluster,
-        heap_bytes: head.heap_bytes,
-        term: head.term,
+        heap_bytes: header.heap_bytes,
+        term: header.term,
         boot: BootId::NONE,
         // What the heap's cluster did after the cut has not happened here.
-        generation: head.generation.next(),
+        generation: header.generation.next(),
         durability: Durability::Memory,
     }
 }
@@ -126,36 +130,40 @@ impl<'a> Source<'a> {
         directory: &'a dyn Directory,
         file: &Path,
         progress: Progress<'_>,
-    ) -> Result<Self, ImageError> {
-        let missing = || ImageError::Missing {
+    ) -> Result<Self, CheckpointFileError> {
+        let missing = || CheckpointFileError::Missing {
             file: file.to_owned(),
         };
         let name = file.file_name().and_then(|name| name.to_str());
         let name = name.ok_or_else(missing)?;
-        let (image, head) = Image::open_exported(directory, name, Head::decode)?;
-        let footer = &image.footer;
-        let is_one = footer.id == head.id
-            && footer.cluster == head.cluster
-            && footer.stamp.term <= head.term
-            && footer.stamp.generation <= head.generation;
-        let pages = head.heap_bytes / plurix_wire::PAGE_BYTES as u64;
-        let entries = image.entries()?;
+        let (reader, header) =
+            CheckpointFile::open_exported(directory, name, ExportHeader::decode)?;
+        let footer = &reader.footer;
+        let is_consistent = footer.id == header.id
+            && footer.cluster == header.cluster
+            && footer.stamp.term <= header.term
+            && footer.stamp.generation <= header.generation;
+        let pages = header.heap_bytes / plurix_wire::PAGE_BYTES as u64;
+        let entries = reader.entries()?;
         let last = entries.last();
-        if !is_one || last.is_some_and(|last| u64::from(last.page.0) >= pages) {
-            return Err(image.damaged("its head and its end contradict each other"));
+        if !is_consistent || last.is_some_and(|last| u64::from(last.page.0) >= pages) {
+            return Err(reader.damaged("its head and its end contradict each other"));
         }
-        image.verify_tail()?;
+        reader.verify_tail()?;
         let total = entries.len();
-        for (entries, at) in entries.chunks(PAGES_AT_ONCE).zip(1..) {
+        for (entries, batch) in entries.chunks(PROGRESS_INTERVAL_PAGES).zip(1..) {
             for entry in entries {
-                image.page(entry)?;
+                reader.page(entry)?;
             }
-            progress((at * PAGES_AT_ONCE).min(total) as u64, 2 * total as u64);
+            progress(
+                (batch * PROGRESS_INTERVAL_PAGES).min(total) as u64,
+                2 * total as u64,
+            );
         }
         Ok(Self {
-            image,
+            reader,
             entries,
-            head,
+            header,
         })
     }
 }
@@ -163,9 +171,10 @@ impl<'a> Source<'a> {
 fn check_empty(directory: &dyn Directory) -> Result<(), ImportError> {
     for entry in directory.list("").map_err(OpenError::from)? {
         // What an import that failed has left.
-        let is_own = [segment::DIRECTORY, format::DIRECTORY].contains(&&*entry);
-        let is_nothing = entry == LOCK || entry == "lost+found";
-        if is_nothing || is_own && directory.list(&entry).map_err(OpenError::from)?.is_empty() {
+        let is_store_dir = [segment::DIRECTORY, format::DIRECTORY].contains(&&*entry);
+        let is_ignored = entry == LOCK_FILE || entry == "lost+found";
+        if is_ignored || is_store_dir && directory.list(&entry).map_err(OpenError::from)?.is_empty()
+        {
             continue;
         }
         let directory = directory.path("");
@@ -174,82 +183,82 @@ fn check_empty(directory: &dyn Directory) -> Result<(), ImportError> {
     Ok(())
 }
 
-fn make(
+fn create_store(
     source: &Source<'_>,
     disk: &mut impl Disk,
     cluster: ClusterId,
-    position: Position,
+    position: LogPosition,
     progress: Progress<'_>,
 ) -> Result<Imported, ImportError> {
-    let cut = source.image.footer.stamp;
+    let stamp = source.reader.footer.stamp;
     let directory = disk.directory();
-    let begun = directory.now();
-    let written = write_image(source, disk, cluster, progress)?;
+    let started_at = directory.now();
+    let written = write_checkpoint_file(source, disk, cluster, progress)?;
     let now = directory.now();
     let pages = written.record.entries;
     let checkpoint = Checkpoint {
         id: ID,
-        cut,
+        stamp,
         origin: Origin::Imported,
         taken_at_ms: now.as_millis() as u64,
-        took_us: now.saturating_sub(begun).as_micros() as u64,
+        duration_us: now.saturating_sub(started_at).as_micros() as u64,
         pages,
         changed: pages,
-        carried: 0,
+        compacted: 0,
         snooped_percent: None,
         bytes: written.record.bytes,
-        images: vec![ID],
+        files: vec![ID],
         position,
     };
     let mut manifest = Manifest {
         cluster,
         newest_id: ID,
-        images: vec![written.record],
+        files: vec![written.record],
         checkpoints: vec![checkpoint.clone()],
         ..Manifest::default()
     };
-    let refused = |error: FileError| CheckpointError::from(error);
-    manifest.write_twice(&*directory).map_err(refused)?;
-    let identity = identity(&source.head, cluster);
+    let write_error = |error: FileError| CheckpointError::from(error);
+    manifest.write_both(&*directory).map_err(write_error)?;
+    let identity = imported_identity(&source.header, cluster);
     let replaced = directory.replace(identity::NAME, &identity.encode());
-    replaced.map_err(refused)?;
+    replaced.map_err(write_error)?;
     Ok(Imported {
         cluster,
-        heap_bytes: source.head.heap_bytes,
+        heap_bytes: source.header.heap_bytes,
         checkpoint,
-        exported: source.head.id,
+        source_id: source.header.id,
     })
 }
 
-fn write_image(
+fn write_checkpoint_file(
     source: &Source<'_>,
     disk: &mut impl Disk,
     cluster: ClusterId,
     progress: Progress<'_>,
-) -> Result<Written, ImportError> {
+) -> Result<WrittenFile, ImportError> {
     let mut writer = run(disk, move |files| {
-        ImageWriter::create(files, ID, cluster, Compression::None)
+        CheckpointFileWriter::create(files, ID, cluster, Compression::None)
     })?;
     let total = source.entries.len();
-    for (entries, at) in source.entries.chunks(PAGES_AT_ONCE).zip(1..) {
+    for (entries, batch) in source.entries.chunks(PROGRESS_INTERVAL_PAGES).zip(1..) {
         let mut blobs = Vec::with_capacity(entries.len());
         for entry in entries {
-            blobs.push((*entry, source.image.blob(entry)?));
+            blobs.push((*entry, source.reader.blob(entry)?));
         }
         writer = run(disk, move |files| {
             for (entry, blob) in &blobs {
-                writer.blob(files, entry.page, entry.blob.codec, blob)?;
+                writer.write_blob(files, entry.page, entry.blob.codec, blob)?;
             }
             Ok(writer)
         })?;
         progress(
-            (total + (at * PAGES_AT_ONCE).min(total)) as u64,
+            (total + (batch * PROGRESS_INTERVAL_PAGES).min(total)) as u64,
             2 * total as u64,
         );
     }
-    let (cut, state) = (source.image.footer.stamp, source.image.state()?);
+    let (stamp, state) = (source.reader.footer.stamp, source.reader.state()?);
     let written = run(disk, move |files| {
-        let written = writer.complete(files, cut, &state)?;
+        let written = writer.complete(files, stamp, &state)?;
         writer.finish(files)?;
         Ok(written)
     });

@@ -1,6 +1,6 @@
 //! A small store on a simulated machine, and the records the tests put into it.
 
-pub(crate) mod player;
+pub(crate) mod test_leader;
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use plurix_store::simulated::{Machine, SimulatedDisk};
 use plurix_store::{
     AppendError, BootId, Disk, OpenError, Options, Recovered, ReplayError, Store, UnreadablePage,
 };
-use plurix_wire::record::{Body, Record, Stamp};
+use plurix_wire::wal_record::{Body, Record, Stamp};
 use plurix_wire::{
     ClusterId, CommitId, CommitSequence, Durability, Generation, Incarnation, PageNumber, WriteSet,
 };
@@ -24,7 +24,7 @@ macro_rules! assert_matches {
 pub(crate) use assert_matches;
 
 /// The first segment.
-pub(crate) const FIRST: &str = "log/0000000000000001.log";
+pub(crate) const FIRST_SEGMENT: &str = "log/0000000000000001.log";
 
 /// Options for segments of two blocks.
 pub(crate) fn options(durability: Durability, boot: u8) -> Options {
@@ -38,7 +38,10 @@ pub(crate) fn options(durability: Durability, boot: u8) -> Options {
 
 /// The commit that follows `last`: `length` bytes of `fill`.
 pub(crate) fn commit(last: Stamp, length: usize, fill: u8) -> Record {
-    commit_of(last, WriteSet::of(PageNumber(3), 8, &vec![fill; length]))
+    commit_of(
+        last,
+        WriteSet::single(PageNumber(3), 8, &vec![fill; length]),
+    )
 }
 
 /// The commit of `writes` that follows `last`.
@@ -53,7 +56,7 @@ pub(crate) fn commit_of(last: Stamp, writes: WriteSet) -> Record {
 }
 
 /// A control record that follows `last`.
-pub(crate) fn left(last: Stamp) -> Record {
+pub(crate) fn left_record(last: Stamp) -> Record {
     control(last, Body::Left(Incarnation(9)))
 }
 
@@ -84,18 +87,18 @@ pub(crate) enum Error {
 }
 
 /// A store that is led, and what it replayed first.
-pub(crate) struct Led<D: Disk> {
+pub(crate) struct OpenStore<D: Disk> {
     pub(crate) store: Store<D>,
     pub(crate) recovered: Recovered,
     pub(crate) records: Vec<Record>,
 }
 
 /// Opens, replays, and begins the term, and the generation if one is due.
-pub(crate) fn lead<D: Disk>(disk: D, options: Options) -> Result<Led<D>, Error> {
+pub(crate) fn try_open_leader<D: Disk>(disk: D, options: Options) -> Result<OpenStore<D>, Error> {
     let mut store = Store::create_or_open(disk, options).map_err(Error::Open)?;
     let (recovered, records) = replay(&mut store).map_err(Error::Replay)?;
-    begin(&mut store, recovered.new_generation).map_err(Error::Append)?;
-    Ok(Led {
+    start_term(&mut store, recovered.new_generation).map_err(Error::Append)?;
+    Ok(OpenStore {
         store,
         recovered,
         records,
@@ -103,11 +106,11 @@ pub(crate) fn lead<D: Disk>(disk: D, options: Options) -> Result<Led<D>, Error> 
 }
 
 /// Begins the next term, and the generation if one is due.
-pub(crate) fn begin<D: Disk>(
+pub(crate) fn start_term<D: Disk>(
     store: &mut Store<D>,
     generation: Option<Generation>,
 ) -> Result<(), AppendError> {
-    store.append(&Record::of_term(store.next_term(), store.last()))?;
+    store.append(&Record::term_start(store.next_term(), store.last()))?;
     if let Some(generation) = generation {
         let last = store.last();
         store.append(&control(Stamp { generation, ..last }, Body::Generation))?;
@@ -117,12 +120,16 @@ pub(crate) fn begin<D: Disk>(
 
 /// Marks the log clean, and ends.
 pub(crate) fn close_clean<D: Disk>(mut store: Store<D>) -> Result<(), AppendError> {
-    store.append(&control(store.last(), Body::Clean))
+    store.append(&control(store.last(), Body::CleanShutdown))
 }
 
-/// [`lead`] on a simulated machine, which must succeed.
-pub(crate) fn led(machine: &Machine, durability: Durability, boot: u8) -> Led<SimulatedDisk> {
-    lead(machine.disk(), options(durability, boot)).expect("the store can be led")
+/// [`try_open_leader`] on a simulated machine, which must succeed.
+pub(crate) fn open_leader(
+    machine: &Machine,
+    durability: Durability,
+    boot: u8,
+) -> OpenStore<SimulatedDisk> {
+    try_open_leader(machine.disk(), options(durability, boot)).expect("the store can be led")
 }
 
 /// Appends commits of `length` bytes, maintaining in between; returns them.
@@ -133,7 +140,7 @@ pub(crate) fn fill<D: Disk>(store: &mut Store<D>, count: usize, length: usize) -
         store.maintain(Duration::ZERO);
         let record = commit(store.last(), length, store.last().number.0 as u8 + 1);
         assert!(
-            record.encoded_bytes() as u64 <= store.room(),
+            record.encoded_bytes() as u64 <= store.commit_capacity(),
             "there is room"
         );
         store.append(&record).expect("the log is open");
@@ -143,7 +150,7 @@ pub(crate) fn fill<D: Disk>(store: &mut Store<D>, count: usize, length: usize) -
 }
 
 /// Another machine with the same files, all on disk.
-pub(crate) fn copy(machine: &Machine) -> Machine {
+pub(crate) fn clone_machine(machine: &Machine) -> Machine {
     let other = Machine::new();
     for name in machine.names() {
         let bytes = machine.bytes(&name).expect("it was listed");

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{CommitNumber, CommitSequence, LineMask, PageNumber};
+use crate::ids::{CacheLineMask, CommitNumber, CommitSequence, PageNumber};
 use crate::write_set::WriteSet;
 
 /// One transaction, ready to be ordered.
@@ -19,10 +19,10 @@ pub struct Commit {
     /// did.
     pub follows: Option<CommitSequence>,
     /// The lines read, ascending by page, no mask empty.
-    pub reads: Vec<PageLines>,
+    pub reads: Vec<PageCacheLines>,
     /// The lines changed, ascending by page, if their bytes stay with the station: in a heap of
     /// [`Coherence::Invalidate`](crate::Coherence::Invalidate). Then `writes` are not sent.
-    pub kept: Vec<PageLines>,
+    pub dirty: Vec<PageCacheLines>,
     /// The bytes changed.
     #[serde(skip)]
     pub writes: WriteSet,
@@ -30,23 +30,24 @@ pub struct Commit {
 
 impl Commit {
     /// The lines changed, ascending by page.
-    pub fn changed(&self) -> impl Iterator<Item = PageLines> {
-        let sections = self.sent().sections();
-        let written = sections.map(|section| PageLines::new(section.page(), section.lines()));
-        written.chain(self.kept.iter().copied())
+    pub fn written_cache_lines(&self) -> impl Iterator<Item = PageCacheLines> {
+        let sections = self.sent_writes().sections();
+        let written =
+            sections.map(|section| PageCacheLines::new(section.page(), section.cache_lines()));
+        written.chain(self.dirty.iter().copied())
     }
 
     /// Whether it changes nothing.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
-        self.kept.is_empty() && self.writes.is_empty()
+        self.dirty.is_empty() && self.writes.is_empty()
     }
 
     /// The bytes changed that the leader gets.
     #[must_use]
-    pub fn sent(&self) -> &WriteSet {
+    pub fn sent_writes(&self) -> &WriteSet {
         static NONE: WriteSet = WriteSet::EMPTY;
-        match self.kept.is_empty() {
+        match self.dirty.is_empty() {
             true => &self.writes,
             false => &NONE,
         }
@@ -55,7 +56,7 @@ impl Commit {
 
 /// The newest bytes of lines that a station's commits have changed, and that nobody else had.
 #[derive(Debug, Clone, PartialEq, Hash, Default, Serialize, Deserialize)]
-pub struct Changes {
+pub struct WriteBack {
     /// All that the station's commits up to this one have changed in these pages since it said so last.
     pub through: CommitNumber,
     /// The bytes.
@@ -65,28 +66,28 @@ pub struct Changes {
 
 /// Some lines of one page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
-pub struct PageLines {
+pub struct PageCacheLines {
     /// The page.
     pub page: PageNumber,
     /// Its lines.
-    pub lines: LineMask,
+    pub cache_lines: CacheLineMask,
 }
 
-impl PageLines {
+impl PageCacheLines {
     /// These lines of this page.
     #[must_use]
-    pub const fn new(page: PageNumber, lines: LineMask) -> Self {
-        Self { page, lines }
+    pub const fn new(page: PageNumber, cache_lines: CacheLineMask) -> Self {
+        Self { page, cache_lines }
     }
 }
 
 /// Why a transaction did not commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum CommitRefusal {
+pub enum CommitRejection {
     /// A line read was written by a later commit than the snapshot.
-    Conflict(PageLines),
+    Conflict(PageCacheLines),
     /// The log has no room; nothing was changed, and it may be tried again later.
     LogFull,
     /// The request that it follows did not commit.
-    Behind,
+    PredecessorRejected,
 }

@@ -4,13 +4,13 @@
 //! leader its term and generation: the receiver ignores what comes from an earlier life.
 
 mod commit;
-mod copies;
-pub mod insight;
+mod follower_reads;
+pub mod introspection;
 pub mod peer;
-pub mod recovery_line;
-mod refusal;
+mod rejection;
 pub mod replication;
 mod status;
+pub mod team_checkpoint;
 
 use std::fmt;
 
@@ -26,12 +26,12 @@ use crate::ids::{
 use crate::policy::{Coherence, Snooping, StationCheckpoints};
 use crate::write_set::WriteSet;
 use crate::{PAGE_BYTES, PageBytes};
-pub use commit::{Changes, Commit, CommitRefusal, PageLines};
-pub use copies::{Copies, PageCopy};
-use insight::{Insight, Question, StationNumbers};
-use recovery_line::{LineAnswer, LineRequest};
-pub use refusal::{SessionRefusal, Violation};
+pub use commit::{Commit, CommitRejection, PageCacheLines, WriteBack};
+pub use follower_reads::{FollowerPage, FollowerPages};
+use introspection::{Query, QueryResponse, StationStats};
+pub use rejection::{SessionRejection, Violation};
 pub use status::{CheckpointStatus, ServerStatus, StationStatus, Status};
+use team_checkpoint::{TeamCheckpointRequest, TeamCheckpointResponse};
 
 /// Most bytes a commit's write set may hold; a transaction beyond it is refused with a typed error.
 pub const COMMIT_BYTES_MAX: usize = 40 << 20;
@@ -46,7 +46,7 @@ pub enum ToLeader {
     /// Opens a session for an incarnation that had one before.
     Resume(Resume),
     /// Anything said within a session.
-    Request(Life, Request),
+    Request(IncarnationTag, Request),
     /// Asks for a [`Status`]; needs no session.
     Status,
     /// Asks the leader to end in order; needs no session.
@@ -54,9 +54,9 @@ pub enum ToLeader {
     /// Asks for a checkpoint of everything committed before; needs no session.
     Checkpoint,
     /// Something about a recovery line, on a connection without a session; by a member.
-    RecoveryLine(Life, LineRequest),
+    TeamCheckpoint(IncarnationTag, TeamCheckpointRequest),
     /// Asks about the heap, for people; needs no session.
-    Ask(Question),
+    Query(Query),
     /// From now on a page server at this address may join the others, or is to leave them. Answered as
     /// [`Status`](Self::Status); needs no session.
     ChangeServers {
@@ -66,7 +66,7 @@ pub enum ToLeader {
         joins: bool,
     },
     /// Asks for [`Copies`] of these pages, of a page server that need not lead; needs no session.
-    Copies(Vec<PageRun>),
+    FollowerRead(Vec<PageRange>),
 }
 
 impl ToLeader {
@@ -74,8 +74,8 @@ impl ToLeader {
     #[must_use]
     pub fn commit(&self) -> Option<(CommitId, &Commit)> {
         match self {
-            Self::Request(life, Request::Commit(commit)) => {
-                Some((CommitId::new(life.incarnation, commit.sequence), commit))
+            Self::Request(tag, Request::Commit(commit)) => {
+                Some((CommitId::new(tag.incarnation, commit.sequence), commit))
             }
             _ => None,
         }
@@ -84,14 +84,14 @@ impl ToLeader {
 
 /// The life of the station that speaks, in a generation of the heap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
-pub struct Life {
+pub struct IncarnationTag {
     /// This life.
     pub incarnation: Incarnation,
     /// The generation it lives in.
     pub generation: Generation,
 }
 
-impl Life {
+impl IncarnationTag {
     /// The life `incarnation` in `generation`.
     #[must_use]
     pub const fn new(incarnation: Incarnation, generation: Generation) -> Self {
@@ -116,7 +116,7 @@ pub struct Join {
     pub generation: Generation,
     /// up to this commit. A leader whose heap was taken back behind that refuses it, so that the
     /// program behind it learns that.
-    pub seen: CommitNumber,
+    pub last_seen: CommitNumber,
 }
 
 /// Where a station stands whose connection was lost.
@@ -131,31 +131,31 @@ pub struct Resume {
     /// Everything of its pages through this commit is in its memory or in its queue.
     pub through: CommitNumber,
     /// The pages it holds, as ascending disjoint runs.
-    pub pages: Vec<PageRun>,
+    pub pages: Vec<PageRange>,
 }
 
 /// `count` pages from `first` on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct PageRun {
+pub struct PageRange {
     /// The first page.
     pub first: PageNumber,
     /// How many, at least one.
     pub count: u32,
 }
 
-impl From<PageNumber> for PageRun {
+impl From<PageNumber> for PageRange {
     fn from(page: PageNumber) -> Self {
         Self::new(page, 1)
     }
 }
 
-impl fmt::Display for PageRun {
+impl fmt::Display for PageRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} pages from {}", self.count, self.first)
     }
 }
 
-impl PageRun {
+impl PageRange {
     /// `count` pages from `first` on.
     #[must_use]
     pub const fn new(first: PageNumber, count: u32) -> Self {
@@ -178,36 +178,38 @@ impl PageRun {
 
     /// The pages that are in both runs.
     #[must_use]
-    pub fn common(self, other: Self) -> Option<Self> {
-        let end = |run: Self| u64::from(run.first.0) + u64::from(run.count);
+    pub fn intersection(self, other: Self) -> Option<Self> {
+        let end = |range: Self| u64::from(range.first.0) + u64::from(range.count);
         let first = self.first.max(other.first);
         let count = end(self).min(end(other)).checked_sub(first.0.into())?;
         (count > 0).then(|| Self::new(first, count as u32))
     }
 
     /// The run in parts of at most so many pages.
-    pub fn parts(self, most: u32) -> impl Iterator<Item = Self> {
-        let starts = (0..self.count).step_by(most.max(1) as usize);
+    pub fn chunks(self, max_pages: u32) -> impl Iterator<Item = Self> {
+        let starts = (0..self.count).step_by(max_pages.max(1) as usize);
         starts.map(move |at| {
             let first = PageNumber(self.first.0.wrapping_add(at));
-            Self::new(first, (self.count - at).min(most))
+            Self::new(first, (self.count - at).min(max_pages))
         })
     }
 
     /// The shortest list of runs that holds exactly the `pages`, which ascend.
     #[must_use]
-    pub fn compact(pages: impl IntoIterator<Item = PageNumber>) -> Vec<Self> {
-        let mut runs: Vec<Self> = Vec::new();
+    pub fn coalesce(pages: impl IntoIterator<Item = PageNumber>) -> Vec<Self> {
+        let mut ranges: Vec<Self> = Vec::new();
         for page in pages {
-            match runs.last_mut() {
-                Some(run) if run.first.0.checked_add(run.count) == Some(page.0) => run.count += 1,
-                _ => runs.push(Self {
+            match ranges.last_mut() {
+                Some(range) if range.first.0.checked_add(range.count) == Some(page.0) => {
+                    range.count += 1
+                }
+                _ => ranges.push(Self {
                     first: page,
                     count: 1,
                 }),
             }
         }
-        runs
+        ranges
     }
 }
 
@@ -219,21 +221,21 @@ pub enum Request {
     /// Send these pages as of `snapshot`, and make the station a holder.
     Fetch {
         /// The pages.
-        run: PageRun,
+        range: PageRange,
         /// The snapshot of the transaction that misses them.
         snapshot: CommitNumber,
-        /// The station can get [`Copies`] of them [elsewhere](Content::Elsewhere).
-        may_be_elsewhere: bool,
+        /// The station can get [`Copies`] of them [elsewhere](PageContent::OnFollower).
+        allow_follower_read: bool,
     },
     /// The station has forgotten these pages.
-    Drop {
+    Evict {
         /// The pages, as ascending disjoint runs.
-        pages: Vec<PageRun>,
+        pages: Vec<PageRange>,
     },
     /// Answer with [`Item::Latest`]: the station wants a snapshot no older than this request.
     Latest,
-    /// What the station had [kept](Commit::kept), because it was [recalled](Item::Recall) or is too much.
-    Changes(Changes),
+    /// What the station had [kept](Commit::dirty), because it was [recalled](Item::Recall) or is too much.
+    WriteBack(WriteBack),
     /// Tell soon when everything through this commit, which the station has seen, is durable: by a
     /// batch of the stream, at once if it is.
     Durable {
@@ -255,9 +257,9 @@ pub enum Request {
     /// The station ends in order.
     Leave,
     /// The station ends this connection, not its session: it looks for another page server that leads.
-    HangUp,
+    Disconnect,
     /// What only the station knows of itself; nothing is answered.
-    Numbers(Box<StationNumbers>),
+    Stats(Box<StationStats>),
 }
 
 /// From the leader to a station.
@@ -266,7 +268,7 @@ pub enum ToStation {
     /// The session begins.
     Welcome(Welcome),
     /// The session is refused, or ends.
-    Refused(SessionRefusal),
+    Rejected(SessionRejection),
     /// The next part of the station's stream.
     Batch(Batch),
     /// The answer to [`ToLeader::Status`].
@@ -275,12 +277,12 @@ pub enum ToStation {
     Stopping,
     /// The answer to [`ToLeader::Checkpoint`], once it is on disk, or why it could not be taken.
     Checkpointed(Result<Box<CheckpointStatus>, String>),
-    /// What a [`ToLeader::RecoveryLine`] leads to.
-    RecoveryLine(LineAnswer),
-    /// The answer to [`ToLeader::Ask`].
-    Insight(Box<Insight>),
-    /// The answer to [`ToLeader::Copies`].
-    Copies(Copies),
+    /// What a [`ToLeader::TeamCheckpoint`] leads to.
+    TeamCheckpoint(TeamCheckpointResponse),
+    /// The answer to [`ToLeader::Query`].
+    QueryResponse(Box<QueryResponse>),
+    /// The answer to [`ToLeader::FollowerRead`].
+    FollowerPages(FollowerPages),
 }
 
 /// The beginning of a session, also after a resume.
@@ -300,7 +302,7 @@ pub struct Welcome {
     /// Size of the heap, in bytes.
     pub heap_bytes: u64,
     /// After this many milliseconds of silence the leader drops the station.
-    pub silence_ms_max: u32,
+    pub failure_timeout_ms: u32,
     /// The station may have so many commit requests whose outcomes it has not acknowledged.
     pub in_flight_max: u32,
     /// Where the bytes that commits change are.
@@ -310,7 +312,7 @@ pub struct Welcome {
     /// How the leader hears what stations of a team send each other.
     pub snooping: Snooping,
     /// The leader has the bytes of all commits up to this one, whoever made them.
-    pub whole_through: CommitNumber,
+    pub written_back_through: CommitNumber,
     /// Who lives as of `through`, the station itself included.
     pub members: Vec<Member>,
 }
@@ -345,12 +347,12 @@ pub struct Batch {
     /// Unset if the following batch must be applied together with this one.
     pub last: bool,
     /// What happened, in order.
-    pub items: Vec<Item>,
+    pub items: Vec<StreamItem>,
 }
 
 /// One thing that happened, as a station needs to know it.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
-pub enum Item {
+pub enum StreamItem {
     /// The station's own transaction committed.
     Committed {
         /// Which request.
@@ -359,24 +361,24 @@ pub enum Item {
         number: CommitNumber,
     },
     /// The station's own transaction did not commit.
-    Refused {
+    Rejected {
         /// Which request.
         sequence: CommitSequence,
         /// Why.
-        why: CommitRefusal,
+        reason: CommitRejection,
     },
     /// Another station's commit changed pages that this one holds.
     Delta(Delta),
     /// A page that the station asked for; it holds it from here on.
-    Page(Box<Page>),
+    Page(Box<FetchedPage>),
     /// The present bytes of lines that changed often while the station was slow.
-    Lines(Box<Lines>),
+    CacheLines(Box<CacheLineUpdate>),
     /// Another station's commit has changed these pages, and has their bytes: the copies here are out of date.
-    Invalidated(Vec<PageRun>),
-    /// Send what the station's commits have changed in these pages, by [`Request::Changes`]; no pages mean all that it has kept.
-    Recall(Vec<PageRun>),
-    /// The oldest [`Changes`] that were not confirmed have come.
-    Taken,
+    Invalidated(Vec<PageRange>),
+    /// Send what the station's commits have changed in these pages, by [`Request::WriteBack`]; no pages mean all that it has kept.
+    Recall(Vec<PageRange>),
+    /// The oldest [`WriteBack`] that were not confirmed have come.
+    WriteBackAck,
     /// The answer to [`Request::Latest`].
     Latest,
     /// The answer to [`Request::Token`]: from here on nobody else commits, until the station does, or
@@ -408,7 +410,7 @@ impl Delta {
 
 /// A page as of a commit, and what happened to it since.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
-pub struct Page {
+pub struct FetchedPage {
     /// The page.
     pub page: PageNumber,
     /// The bytes are those at this commit: the snapshot asked for, or, if the history no longer
@@ -417,29 +419,29 @@ pub struct Page {
     /// The receiver is a holder from this commit on: later changes come as deltas of their own.
     pub held_from: CommitNumber,
     /// The bytes at `base`.
-    pub content: Content,
+    pub content: PageContent,
     /// Changes after `base`, up to and including `held_from`, ascending.
-    pub since: Vec<Delta>,
+    pub deltas: Vec<Delta>,
 }
 
 /// The bytes of a page.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
-pub enum Content {
+pub enum PageContent {
     /// Never written.
     Zero,
     /// Exactly [`PAGE_BYTES`] bytes.
     Bytes(#[serde(skip)] Bytes),
     /// Another page server has them: they have not changed between this commit and the one that is asked for.
-    Elsewhere(CommitNumber),
+    OnFollower(CommitNumber),
 }
 
-impl Content {
+impl PageContent {
     /// The bytes, if they are here and not all zero.
     #[must_use]
     pub fn bytes(&self) -> Option<&Bytes> {
         match self {
             Self::Bytes(bytes) => Some(bytes),
-            Self::Zero | Self::Elsewhere(_) => None,
+            Self::Zero | Self::OnFollower(_) => None,
         }
     }
 
@@ -452,14 +454,14 @@ impl Content {
         match self {
             Self::Zero => [0; PAGE_BYTES],
             Self::Bytes(bytes) => bytes[..].try_into().expect("a whole page"),
-            Self::Elsewhere(_) => panic!("another page server has them"),
+            Self::OnFollower(_) => panic!("another page server has them"),
         }
     }
 }
 
 /// Whole lines of a page at the batch's `through`.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
-pub struct Lines {
+pub struct CacheLineUpdate {
     /// Everything of this page up to this commit is included.
     pub number: CommitNumber,
     /// The lines, as whole-line runs of one page.
@@ -468,16 +470,16 @@ pub struct Lines {
 }
 
 impl Message for ToLeader {
-    fn attachments<'a>(&'a self, mut lend: impl FnMut(&'a [u8])) {
+    fn attachments<'a>(&'a self, mut visit: impl FnMut(&'a [u8])) {
         match self {
-            Self::Request(_, Request::Commit(commit)) => lend(commit.sent().as_bytes()),
-            Self::Request(_, Request::Changes(changes)) => lend(changes.writes.as_bytes()),
-            Self::RecoveryLine(_, LineRequest::Pages(pages)) => lend(&pages.bytes),
+            Self::Request(_, Request::Commit(commit)) => visit(commit.sent_writes().as_bytes()),
+            Self::Request(_, Request::WriteBack(write_back)) => visit(write_back.writes.as_bytes()),
+            Self::TeamCheckpoint(_, TeamCheckpointRequest::Pages(pages)) => visit(&pages.bytes),
             // All are named, so that nobody adds one whose bytes are forgotten.
             Self::Request(
                 _,
                 Request::Fetch { .. }
-                | Request::Drop { .. }
+                | Request::Evict { .. }
                 | Request::Latest
                 | Request::Durable { .. }
                 | Request::Watch
@@ -485,17 +487,17 @@ impl Message for ToLeader {
                 | Request::ReturnToken
                 | Request::Heartbeat
                 | Request::Leave
-                | Request::HangUp
-                | Request::Numbers(_),
+                | Request::Disconnect
+                | Request::Stats(_),
             )
-            | Self::RecoveryLine(..)
+            | Self::TeamCheckpoint(..)
             | Self::Join(_)
             | Self::Resume(_)
             | Self::Status
             | Self::Shutdown
             | Self::Checkpoint
-            | Self::Ask(_)
-            | Self::Copies(_)
+            | Self::Query(_)
+            | Self::FollowerRead(_)
             | Self::ChangeServers { .. } => {}
         }
     }
@@ -503,48 +505,52 @@ impl Message for ToLeader {
     fn attach(&mut self, mut take: impl FnMut() -> Result<Bytes, Error>) -> Result<(), Error> {
         match self {
             Self::Request(_, Request::Commit(commit)) => attach(&mut commit.writes, take),
-            Self::Request(_, Request::Changes(changes)) => attach(&mut changes.writes, take),
-            Self::RecoveryLine(_, LineRequest::Pages(pages)) => pages.attach(take()?),
+            Self::Request(_, Request::WriteBack(write_back)) => {
+                attach(&mut write_back.writes, take)
+            }
+            Self::TeamCheckpoint(_, TeamCheckpointRequest::Pages(pages)) => pages.attach(take()?),
             _ => Ok(()),
         }
     }
 }
 
 impl Message for ToStation {
-    fn attachments<'a>(&'a self, mut lend: impl FnMut(&'a [u8])) {
+    fn attachments<'a>(&'a self, mut visit: impl FnMut(&'a [u8])) {
         let batch = match self {
             Self::Batch(batch) => batch,
-            Self::RecoveryLine(LineAnswer::Pages(pages)) => return lend(&pages.bytes),
-            Self::Copies(copies) => {
-                let contents = copies.pages.iter().map(|copy| &copy.content);
+            Self::TeamCheckpoint(TeamCheckpointResponse::Pages(pages)) => {
+                return visit(&pages.bytes);
+            }
+            Self::FollowerPages(reply) => {
+                let contents = reply.pages.iter().map(|page| &page.content);
                 return contents
-                    .filter_map(Content::bytes)
-                    .for_each(|bytes| lend(bytes));
+                    .filter_map(PageContent::bytes)
+                    .for_each(|bytes| visit(bytes));
             }
             _ => return,
         };
         for item in &batch.items {
             match item {
-                Item::Delta(delta) => lend(delta.writes.as_bytes()),
-                Item::Lines(lines) => lend(lines.writes.as_bytes()),
-                Item::Page(page) => {
+                StreamItem::Delta(delta) => visit(delta.writes.as_bytes()),
+                StreamItem::CacheLines(lines) => visit(lines.writes.as_bytes()),
+                StreamItem::Page(page) => {
                     page.content
                         .bytes()
                         .into_iter()
-                        .for_each(|bytes| lend(bytes));
-                    for delta in &page.since {
-                        lend(delta.writes.as_bytes());
+                        .for_each(|bytes| visit(bytes));
+                    for delta in &page.deltas {
+                        visit(delta.writes.as_bytes());
                     }
                 }
-                Item::Committed { .. }
-                | Item::Refused { .. }
-                | Item::Invalidated(_)
-                | Item::Recall(_)
-                | Item::Taken
-                | Item::Latest
-                | Item::Token
-                | Item::Joined(_)
-                | Item::Left(_) => {}
+                StreamItem::Committed { .. }
+                | StreamItem::Rejected { .. }
+                | StreamItem::Invalidated(_)
+                | StreamItem::Recall(_)
+                | StreamItem::WriteBackAck
+                | StreamItem::Latest
+                | StreamItem::Token
+                | StreamItem::Joined(_)
+                | StreamItem::Left(_) => {}
             }
         }
     }
@@ -552,10 +558,12 @@ impl Message for ToStation {
     fn attach(&mut self, mut take: impl FnMut() -> Result<Bytes, Error>) -> Result<(), Error> {
         let batch = match self {
             Self::Batch(batch) => batch,
-            Self::RecoveryLine(LineAnswer::Pages(pages)) => return pages.attach(take()?),
-            Self::Copies(copies) => {
-                for copy in &mut copies.pages {
-                    if let Content::Bytes(bytes) = &mut copy.content {
+            Self::TeamCheckpoint(TeamCheckpointResponse::Pages(pages)) => {
+                return pages.attach(take()?);
+            }
+            Self::FollowerPages(reply) => {
+                for page in &mut reply.pages {
+                    if let PageContent::Bytes(bytes) = &mut page.content {
                         *bytes = take()?;
                     }
                 }
@@ -565,13 +573,13 @@ impl Message for ToStation {
         };
         for item in &mut batch.items {
             match item {
-                Item::Delta(delta) => attach(&mut delta.writes, &mut take)?,
-                Item::Lines(lines) => attach(&mut lines.writes, &mut take)?,
-                Item::Page(page) => {
-                    if let Content::Bytes(bytes) = &mut page.content {
+                StreamItem::Delta(delta) => attach(&mut delta.writes, &mut take)?,
+                StreamItem::CacheLines(lines) => attach(&mut lines.writes, &mut take)?,
+                StreamItem::Page(page) => {
+                    if let PageContent::Bytes(bytes) = &mut page.content {
                         *bytes = take()?;
                     }
-                    for delta in &mut page.since {
+                    for delta in &mut page.deltas {
                         attach(&mut delta.writes, &mut take)?;
                     }
                 }

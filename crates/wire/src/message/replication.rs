@@ -16,18 +16,18 @@ use crate::ids::{ClusterId, CommitNumber, Generation, ServerId, Term};
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
-pub struct Place {
+pub struct LogId {
     /// The leadership.
     pub term: Term,
     /// Records up to here, from the beginning of the cluster on.
-    pub records: u64,
+    pub index: u64,
 }
 
 /// From one page server to another.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum ToServer {
     /// The first word on a connection.
-    Introduction {
+    Hello {
         /// Who speaks.
         id: ServerId,
         /// Where it can be reached.
@@ -36,7 +36,7 @@ pub enum ToServer {
         is_witness: bool,
     },
     /// Nothing else was to be said for a while.
-    Alive,
+    Heartbeat,
     /// The sender's newest checkpoint.
     Checkpointed(Box<CheckpointStatus>),
     /// The sender is alive, but blocked on its disk or still receiving a long message.
@@ -44,47 +44,47 @@ pub enum ToServer {
     /// The whole cluster is to end.
     ShutDown,
     /// Would the receiver vote for the sender, whose log ends here, in this term?
-    Canvass {
+    PreVote {
         /// The term that would begin.
         term: Term,
         /// The end of the sender's log.
-        last: Place,
+        last: LogId,
     },
     /// It would.
-    Backing {
+    PreVoteGranted {
         /// The term that was asked about.
         term: Term,
     },
     /// The sender wants to lead.
-    Candidacy {
+    RequestVote {
         /// The term that would begin.
         term: Term,
         /// The end of the sender's log.
-        last: Place,
+        last: LogId,
     },
     /// What became of that.
     Vote(Vote),
     /// The leader's log goes on.
     Append(Append),
     /// How far the receiver's log is the leader's.
-    Appended(Appended),
+    AppendResponse(AppendResponse),
     /// The receiver needs a copy of the heap.
-    TooFarBehind {
+    SnapshotRequired {
         /// A place that the receiver's log has; the leader's log begins later.
-        last: Place,
+        last: LogId,
     },
     /// The sender has no heap, or one that is too old: it wants a copy.
-    WantHeap,
+    RequestSnapshot,
     /// A part of that copy.
-    Heap(HeapPart),
+    Snapshot(SnapshotChunk),
     /// A witness does not know any more how far the log is.
-    WantPlace,
+    RequestPosition,
     /// The leader tells it.
-    Place {
+    Position {
         /// The leadership.
         term: Term,
         /// What a majority has,
-        place: Place,
+        committed: LogId,
         /// the newest commit there,
         number: CommitNumber,
         /// the generation,
@@ -97,10 +97,13 @@ pub enum ToServer {
 impl ToServer {
     /// Whether it is said about who is to lead.
     #[must_use]
-    pub fn is_of_election(&self) -> bool {
+    pub fn is_election(&self) -> bool {
         matches!(
             self,
-            Self::Canvass { .. } | Self::Backing { .. } | Self::Candidacy { .. } | Self::Vote(_)
+            Self::PreVote { .. }
+                | Self::PreVoteGranted { .. }
+                | Self::RequestVote { .. }
+                | Self::Vote(_)
         )
     }
 }
@@ -113,7 +116,7 @@ pub struct Vote {
     /// Whether it votes for the candidate.
     pub is_granted: bool,
     /// The voter's machine has lost power, and perhaps records that it had confirmed.
-    pub is_doubtful: bool,
+    pub is_recovering: bool,
     /// The newest generation that the voter has heard of.
     pub generation: Generation,
 }
@@ -124,7 +127,7 @@ pub struct Append {
     /// The leadership.
     pub term: Term,
     /// What the records follow.
-    pub after: Place,
+    pub previous: LogId,
     /// A majority has all up to here, as a number of records.
     pub committed: u64,
     /// The end of the leader's log, as a number of records.
@@ -142,14 +145,14 @@ pub struct Append {
 
 /// The answer to an [`Append`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Appended {
+pub struct AppendResponse {
     /// The follower's term.
     pub term: Term,
     /// If the records were taken, the last of them; if not, a place that the follower's log has, and the
     /// leader's perhaps as well.
-    pub last: Place,
+    pub last: LogId,
     /// Whether they were.
-    pub is_taken: bool,
+    pub success: bool,
     /// From the question.
     pub round: u32,
     /// From the question.
@@ -158,7 +161,7 @@ pub struct Appended {
 
 /// A part of a copy of the heap: first what it is, then each image in turn, then the end.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
-pub enum HeapPart {
+pub enum SnapshotChunk {
     /// There is no checkpoint yet: the log has everything, from its first record on.
     Empty {
         /// The cluster.
@@ -167,20 +170,22 @@ pub enum HeapPart {
         heap_bytes: u64,
     },
     /// What the checkpoint is made of.
-    Description(#[serde(skip)] Bytes),
+    Metadata(#[serde(skip)] Bytes),
     /// The next bytes of the present image.
     Bytes(#[serde(skip)] Bytes),
     /// The sender does not lead; this one does, as far as it knows.
-    Elsewhere(Option<String>),
+    NotLeader(Option<String>),
     /// It cannot be sent now.
     Failed(String),
 }
 
 impl Message for ToServer {
-    fn attachments<'a>(&'a self, mut lend: impl FnMut(&'a [u8])) {
+    fn attachments<'a>(&'a self, mut visit: impl FnMut(&'a [u8])) {
         match self {
-            Self::Append(append) => lend(&append.records),
-            Self::Heap(HeapPart::Description(bytes) | HeapPart::Bytes(bytes)) => lend(bytes),
+            Self::Append(append) => visit(&append.records),
+            Self::Snapshot(SnapshotChunk::Metadata(bytes) | SnapshotChunk::Bytes(bytes)) => {
+                visit(bytes)
+            }
             _ => {}
         }
     }
@@ -188,7 +193,9 @@ impl Message for ToServer {
     fn attach(&mut self, mut take: impl FnMut() -> Result<Bytes, Error>) -> Result<(), Error> {
         match self {
             Self::Append(append) => append.records = take()?,
-            Self::Heap(HeapPart::Description(bytes) | HeapPart::Bytes(bytes)) => *bytes = take()?,
+            Self::Snapshot(SnapshotChunk::Metadata(bytes) | SnapshotChunk::Bytes(bytes)) => {
+                *bytes = take()?
+            }
             _ => {}
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! What a page server tells of itself to people and their tools.
 
-use super::insight::StationNumbers;
+use super::introspection::StationStats;
 use serde::{Deserialize, Serialize};
 
 /// What the leader tells whoever asks.
@@ -31,10 +31,10 @@ pub struct Status {
     /// Pages served in this term.
     pub fetches: u64,
     /// Where this generation began: the commit that the heap went back to, if it ever did.
-    pub cut: u64,
+    pub rollback_point: u64,
     /// The most commits that a station is known to have seen and the heap has not, since it went
     /// back.
-    pub lost: u64,
+    pub lost_commits: u64,
     /// The newest checkpoint on disk, if there is one.
     pub checkpoint: Option<CheckpointStatus>,
     /// Pages that the page server has in memory.
@@ -56,11 +56,11 @@ pub struct ServerStatus {
     pub id: u64,
     /// Where the others reach it.
     pub address: String,
-    /// `leader`; `lost` if there is no connection with it; `witness`; or how much it counts: `voter`, `learner`,
+    /// `leader`; `lost_commits` if there is no connection with it; `witness`; or how much it counts: `voter`, `learner`,
     /// `joining` or `leaving`; `invited` if it is expected.
     pub role: String,
     /// Records of the log that it may lack, if this is the leader's status.
-    pub behind: Option<u64>,
+    pub lag: Option<u64>,
     /// Its newest checkpoint, as far as that is known.
     pub checkpoint: Option<CheckpointStatus>,
     /// Why the leader refused the latest request to remove this member, if it did.
@@ -95,7 +95,7 @@ pub struct StationStatus {
     /// and sent to it.
     pub bytes_out: u64,
     /// What it told of itself last, if it told anything.
-    pub numbers: Option<Box<StationNumbers>>,
+    pub stats: Option<Box<StationStats>>,
 }
 
 /// A checkpoint on the page server's disk.
@@ -114,18 +114,18 @@ pub struct CheckpointStatus {
     /// When it was complete, in milliseconds since 1970.
     pub taken_at_ms: u64,
     /// From the cut to its completion, in microseconds.
-    pub took_us: u64,
+    pub duration_us: u64,
     /// Pages of the heap that it holds with the images before it.
     pub pages: u64,
     /// Pages written because they had changed.
     pub changed: u64,
     /// Pages written because the images that held them are being emptied.
-    pub carried: u64,
+    pub compacted: u64,
     /// Of the changed pages, so many per cent had passed by the page server, so that no station was asked for them; of those in
     /// recovery lines, if stations keep no others. Nothing if the page server is sent all anyway.
     pub snooped_percent: Option<u8>,
     /// Length of its image, in bytes.
     pub bytes: u64,
     /// Images that it is made of.
-    pub images: u64,
+    pub files: u64,
 }

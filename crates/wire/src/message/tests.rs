@@ -14,17 +14,17 @@ fn delta(page: u32) -> Delta {
     Delta::new(CommitNumber(u64::from(page)), writes(page))
 }
 
-fn page(page: u32, content: Content, since: Vec<Delta>) -> Item {
-    Item::Page(Box::new(Page {
+fn page(page: u32, content: PageContent, deltas: Vec<Delta>) -> StreamItem {
+    StreamItem::Page(Box::new(FetchedPage {
         page: PageNumber(page),
         base: CommitNumber(1),
         held_from: CommitNumber(2),
         content,
-        since,
+        deltas,
     }))
 }
 
-fn batch(items: Vec<Item>) -> ToStation {
+fn batch(items: Vec<StreamItem>) -> ToStation {
     ToStation::Batch(Batch {
         term: Term(1),
         generation: Generation(2),
@@ -38,40 +38,40 @@ fn batch(items: Vec<Item>) -> ToStation {
 
 /// Each byte string must come back where it was, or a page would get another's bytes.
 #[test]
-fn every_byte_string_comes_back_to_its_place() {
+fn attachments_round_trip_to_their_fields() {
     let batch = batch(vec![
-        Item::Delta(delta(1)),
-        page(2, Content::Zero, vec![delta(3)]),
-        Item::Latest,
-        Item::Recall(vec![PageRun::new(PageNumber(3), 2)]),
-        Item::Token,
+        StreamItem::Delta(delta(1)),
+        page(2, PageContent::Zero, vec![delta(3)]),
+        StreamItem::Latest,
+        StreamItem::Recall(vec![PageRange::new(PageNumber(3), 2)]),
+        StreamItem::Token,
         page(
             4,
-            Content::Bytes(vec![4; 4096].into()),
+            PageContent::Bytes(vec![4; 4096].into()),
             vec![delta(5), delta(6)],
         ),
-        Item::Lines(Box::new(Lines {
+        StreamItem::CacheLines(Box::new(CacheLineUpdate {
             number: CommitNumber(7),
             writes: writes(7),
         })),
-        Item::Delta(Delta::new(CommitNumber(8), WriteSet::default())),
-        page(9, Content::Bytes(vec![9; 4096].into()), Vec::new()),
+        StreamItem::Delta(Delta::new(CommitNumber(8), WriteSet::default())),
+        page(9, PageContent::Bytes(vec![9; 4096].into()), Vec::new()),
     ]);
     let commit = ToLeader::Request(
-        Life::new(Incarnation(1), Generation(2)),
+        IncarnationTag::new(Incarnation(1), Generation(2)),
         Request::Commit(Commit {
             sequence: CommitSequence(3),
             acknowledged: CommitSequence(2),
             snapshot: CommitNumber(4),
             follows: None,
-            kept: Vec::new(),
+            dirty: Vec::new(),
             reads: Vec::new(),
             writes: writes(5),
         }),
     );
-    let changes = ToLeader::Request(
-        Life::default(),
-        Request::Changes(Changes {
+    let write_back = ToLeader::Request(
+        IncarnationTag::default(),
+        Request::WriteBack(WriteBack {
             through: CommitNumber(9),
             writes: writes(6),
         }),
@@ -79,7 +79,7 @@ fn every_byte_string_comes_back_to_its_place() {
     let mut down = Vec::new();
     frame::encode(&batch, &mut down).unwrap();
     assert_eq!(frame::decode::<ToStation>(&down).unwrap(), batch);
-    for message in [commit, changes] {
+    for message in [commit, write_back] {
         let mut up = Vec::new();
         frame::encode(&message, &mut up).unwrap();
         assert_eq!(frame::decode::<ToLeader>(&up).unwrap(), message);
@@ -87,9 +87,9 @@ fn every_byte_string_comes_back_to_its_place() {
 }
 
 #[test]
-fn a_malformed_write_set_is_refused() {
+fn malformed_write_set_is_rejected() {
     let mut frame = Vec::new();
-    frame::encode(&batch(vec![Item::Delta(delta(1))]), &mut frame).unwrap();
+    frame::encode(&batch(vec![StreamItem::Delta(delta(1))]), &mut frame).unwrap();
     // The number of runs of its only section.
     let at = frame.len() - 30 - 4 - 4;
     frame[at] = 0;

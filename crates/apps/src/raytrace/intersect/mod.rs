@@ -59,7 +59,7 @@ pub(super) struct Hit {
 /// The nearest surface on the ray.
 pub(super) fn nearest(view: &SceneView<'_>, ray: &Ray) -> Option<Hit> {
     let mut nearest = None;
-    walk(view, ray, f64::INFINITY, |hit| {
+    traverse(view, ray, f64::INFINITY, |hit| {
         nearest = Some(hit);
         hit.t
     });
@@ -71,28 +71,31 @@ pub(super) fn nearest(view: &SceneView<'_>, ray: &Ray) -> Option<Hit> {
 pub(super) fn transmittance(view: &SceneView<'_>, ray: &Ray, limit: f64) -> f64 {
     let parts = view.parts();
     let transmission = |material: u32| parts.materials[material as usize].transmission.min(1.0);
-    let mut share = 1.0;
-    walk(view, ray, limit, |hit| {
-        share *= transmission(match hit.surface {
+    let mut fraction = 1.0;
+    traverse(view, ray, limit, |hit| {
+        fraction *= transmission(match hit.surface {
             Surface::Sphere(index) => parts.spheres[index].material,
             Surface::Triangle(index, ..) => parts.triangles[index].material,
         });
         // Nothing is nearer than 0, which ends the walk.
-        if share == 0.0 { 0.0 } else { limit }
+        if fraction == 0.0 { 0.0 } else { limit }
     });
-    share
+    fraction
 }
 
 /// Walks through the boxes on the ray, the nearer of two first, and hands every primitive that is
 /// met before the limit to `visit`, which returns the limit from there on.
-fn walk(view: &SceneView<'_>, ray: &Ray, mut limit: f64, mut visit: impl FnMut(Hit) -> f64) {
+fn traverse(view: &SceneView<'_>, ray: &Ray, mut limit: f64, mut visit: impl FnMut(Hit) -> f64) {
     let nodes = view.parts().nodes;
-    let Some(entry) = nodes.first().and_then(|root| enter(root, ray, limit)) else {
+    let Some(entry) = nodes
+        .first()
+        .and_then(|root| intersect_box(root, ray, limit))
+    else {
         return;
     };
     // A checked tree has no path of more inner nodes, and each leaves one child to come back to.
-    let mut later = [(0u32, 0.0f64); TREE_DEPTH_MAX];
-    let mut waiting = 0;
+    let mut stack = [(0u32, 0.0f64); TREE_DEPTH_MAX];
+    let mut stack_len = 0;
     let (mut at, mut entry) = (0, entry);
     loop {
         let node = &nodes[at];
@@ -103,8 +106,8 @@ fn walk(view: &SceneView<'_>, ray: &Ray, mut limit: f64, mut visit: impl FnMut(H
         } else {
             let (left, right) = (at + 1, node.right as usize);
             match (
-                enter(&nodes[left], ray, limit),
-                enter(&nodes[right], ray, limit),
+                intersect_box(&nodes[left], ray, limit),
+                intersect_box(&nodes[right], ray, limit),
             ) {
                 (Some(to_left), Some(to_right)) => {
                     let left_first = to_left <= to_right;
@@ -113,8 +116,8 @@ fn walk(view: &SceneView<'_>, ray: &Ray, mut limit: f64, mut visit: impl FnMut(H
                     } else {
                         (left, to_left)
                     };
-                    later[waiting] = (second.0 as u32, second.1);
-                    waiting += 1;
+                    stack[stack_len] = (second.0 as u32, second.1);
+                    stack_len += 1;
                     (at, entry) = if left_first {
                         (left, to_left)
                     } else {
@@ -133,11 +136,11 @@ fn walk(view: &SceneView<'_>, ray: &Ray, mut limit: f64, mut visit: impl FnMut(H
                 (None, None) => {}
             }
         }
-        if waiting == 0 {
+        if stack_len == 0 {
             return;
         }
-        waiting -= 1;
-        (at, entry) = (later[waiting].0 as usize, later[waiting].1);
+        stack_len -= 1;
+        (at, entry) = (stack[stack_len].0 as usize, stack[stack_len].1);
     }
 }
 
@@ -151,7 +154,7 @@ fn visit_leaf(
     let parts = view.parts();
     let first = leaf.first_sphere as usize;
     for index in first..first + usize::from(leaf.spheres) {
-        if let Some(t) = meet_sphere(&parts.spheres[index], ray).filter(|&t| t < limit) {
+        if let Some(t) = intersect_sphere(&parts.spheres[index], ray).filter(|&t| t < limit) {
             limit = visit(Hit {
                 t,
                 surface: Surface::Sphere(index),
@@ -160,8 +163,8 @@ fn visit_leaf(
     }
     let first = leaf.first_triangle as usize;
     for index in first..first + usize::from(leaf.triangles) {
-        let met = meet_triangle(&parts.triangles[index], ray);
-        if let Some((t, u, v)) = met.filter(|met| met.0 < limit) {
+        let hit = intersect_triangle(&parts.triangles[index], ray);
+        if let Some((t, u, v)) = hit.filter(|hit| hit.0 < limit) {
             limit = visit(Hit {
                 t,
                 surface: Surface::Triangle(index, u, v),
@@ -174,7 +177,7 @@ fn visit_leaf(
 /// Where the ray enters the node's box, if it does before `limit` (slabs, after Kay and Kajiya,
 /// 1986). A box around the origin is entered at 0.
 #[inline]
-fn enter(node: &Node, ray: &Ray, limit: f64) -> Option<f64> {
+fn intersect_box(node: &Node, ray: &Ray, limit: f64) -> Option<f64> {
     let (mut near, mut far) = (0.0, limit);
     slab(
         node.min.x - ray.origin.x,
@@ -213,10 +216,10 @@ fn slab(low: f64, high: f64, inverse: f64, near: &mut f64, far: &mut f64) {
 /// Distance to the sphere's surface. The discriminant is taken at the point of the ray nearest to
 /// the centre, which keeps its precision for small spheres far away.
 #[inline]
-pub(super) fn meet_sphere(sphere: &Sphere, ray: &Ray) -> Option<f64> {
-    let to_centre = sphere.centre - ray.origin;
-    let middle = to_centre.dot(ray.direction);
-    let miss = to_centre - ray.direction * middle;
+pub(super) fn intersect_sphere(sphere: &Sphere, ray: &Ray) -> Option<f64> {
+    let to_center = sphere.center - ray.origin;
+    let middle = to_center.dot(ray.direction);
+    let miss = to_center - ray.direction * middle;
     let discriminant = sphere.radius * sphere.radius - miss.dot(miss);
     if discriminant < 0.0 {
         return None;
@@ -233,7 +236,7 @@ pub(super) fn meet_sphere(sphere: &Sphere, ray: &Ray) -> Option<f64> {
 /// Distance to the triangle and barycentric coordinates of the second and third corner (Möller and
 /// Trumbore, *Fast, minimum storage ray/triangle intersection*, 1997). Both sides count.
 #[inline]
-pub(super) fn meet_triangle(triangle: &Triangle, ray: &Ray) -> Option<(f64, f64, f64)> {
+pub(super) fn intersect_triangle(triangle: &Triangle, ray: &Ray) -> Option<(f64, f64, f64)> {
     let [a, b, c] = triangle.corners;
     let (edge_b, edge_c) = (b - a, c - a);
     let p = ray.direction.cross(edge_c);

@@ -8,13 +8,13 @@ use super::*;
 
 fn ray(origin: [f64; 3], direction: [f64; 3]) -> Ray {
     let [point, direction] = [origin, direction].map(|[x, y, z]| vec3(x, y, z));
-    Ray::new(point, direction.unit().unwrap())
+    Ray::new(point, direction.normalize().unwrap())
 }
 
 #[test]
-fn a_ray_meets_a_sphere_where_the_closed_form_says() {
+fn sphere_intersection_matches_closed_form() {
     let sphere = Sphere {
-        centre: vec3(0.0, 0.0, 0.0),
+        center: vec3(0.0, 0.0, 0.0),
         radius: 2.0,
         material: 0,
         reserved: [0; 3],
@@ -32,10 +32,10 @@ fn a_ray_meets_a_sphere_where_the_closed_form_says() {
             Some(6.0 * 3.0_f64.sqrt() - 2.0),
         ),
     ] {
-        let met = meet_sphere(&sphere, &ray(origin, direction));
-        assert_eq!(met.is_some(), expected.is_some(), "{origin:?}");
+        let hit = intersect_sphere(&sphere, &ray(origin, direction));
+        assert_eq!(hit.is_some(), expected.is_some(), "{origin:?}");
         assert!(
-            (met.unwrap_or(0.0) - expected.unwrap_or(0.0)).abs() < 1e-12,
+            (hit.unwrap_or(0.0) - expected.unwrap_or(0.0)).abs() < 1e-12,
             "{origin:?}"
         );
     }
@@ -52,7 +52,7 @@ fn triangle(corners: [[f64; 3]; 3]) -> Triangle {
 }
 
 #[test]
-fn a_ray_meets_a_triangle_from_both_sides_and_within_its_edges() {
+fn triangle_is_hit_from_both_sides_within_its_edges() {
     let triangle = triangle([[0.0, 0.0, 5.0], [4.0, 0.0, 5.0], [0.0, 4.0, 5.0]]);
     for (origin, direction, expected) in [
         ([1.0, 2.0, 0.0], [0.0, 0.0, 1.0], Some((5.0, 0.25, 0.5))),
@@ -62,7 +62,7 @@ fn a_ray_meets_a_triangle_from_both_sides_and_within_its_edges() {
         ([0.0, 0.0, 0.0], [1.0, 0.0, 0.0], None),
     ] {
         assert_eq!(
-            meet_triangle(&triangle, &ray(origin, direction)),
+            intersect_triangle(&triangle, &ray(origin, direction)),
             expected,
             "{origin:?}"
         );
@@ -70,14 +70,14 @@ fn a_ray_meets_a_triangle_from_both_sides_and_within_its_edges() {
 }
 
 #[test]
-fn degenerate_triangles_are_never_met() {
+fn degenerate_triangles_are_never_hit() {
     for corners in [
         [[1.0, 0.0, 5.0]; 3],
         [[-1.0, 0.0, 5.0], [0.0, 0.0, 5.0], [1.0, 0.0, 5.0]],
         [[0.0, 0.0, 5.0], [1e-300, 0.0, 5.0], [0.0, 1e-300, 5.0]],
     ] {
         assert_eq!(
-            meet_triangle(&triangle(corners), &ray([0.0; 3], [0.0, 0.0, 1.0])),
+            intersect_triangle(&triangle(corners), &ray([0.0; 3], [0.0, 0.0, 1.0])),
             None
         );
     }
@@ -118,7 +118,7 @@ fn direction() -> impl Strategy<Value = [f64; 3]> {
 
 proptest! {
     #[test]
-    fn the_tree_finds_what_asking_every_primitive_finds(
+    fn bvh_traversal_matches_brute_force(
         spheres in prop::collection::vec((point(), 0.01..2.0), 0..60),
         triangles in prop::collection::vec([point(), point(), point()], 0..60),
         rays in prop::collection::vec((point(), direction()), 20),
@@ -134,9 +134,9 @@ proptest! {
         let view = scene.view();
         for (origin, direction) in rays {
             let ray = ray(origin, direction);
-            let spheres = scene.parts().spheres.iter().filter_map(|s| meet_sphere(s, &ray));
-            let triangles = scene.parts().triangles.iter().filter_map(|t| meet_triangle(t, &ray));
-            let expected = spheres.chain(triangles.map(|met| met.0)).min_by(f64::total_cmp);
+            let spheres = scene.parts().spheres.iter().filter_map(|s| intersect_sphere(s, &ray));
+            let triangles = scene.parts().triangles.iter().filter_map(|t| intersect_triangle(t, &ray));
+            let expected = spheres.chain(triangles.map(|hit| hit.0)).min_by(f64::total_cmp);
             prop_assert_eq!(nearest(&view, &ray).map(|hit| hit.t), expected);
             let limit = 5.0;
             let shadow = if expected.is_some_and(|t| t < limit) { 0.0 } else { 1.0 };

@@ -8,7 +8,7 @@ use super::scene::{Light, Material};
 use super::tile::{Pixel, Tile};
 use super::vector::Vec3;
 use super::view::SceneView;
-use crate::app::BadOption;
+use crate::app::InvalidOption;
 
 /// The largest [`RenderOptions::depth`].
 const DEPTH_MAX: u32 = 16;
@@ -38,9 +38,9 @@ impl Default for RenderOptions {
 
 impl RenderOptions {
     /// Checks that the options can be followed.
-    pub fn check(&self) -> Result<(), BadOption> {
-        BadOption::check("--samples", self.samples, 1..=SAMPLES_MAX)?;
-        BadOption::check("the depth of rays", self.depth, 0..=DEPTH_MAX)
+    pub fn validate(&self) -> Result<(), InvalidOption> {
+        InvalidOption::check_range("--samples", self.samples, 1..=SAMPLES_MAX)?;
+        InvalidOption::check_range("the depth of rays", self.depth, 0..=DEPTH_MAX)
     }
 }
 
@@ -50,8 +50,8 @@ pub fn render_tile(
     view: &SceneView<'_>,
     tile: Tile,
     options: RenderOptions,
-) -> Result<Vec<Pixel>, BadOption> {
-    options.check()?;
+) -> Result<Vec<Pixel>, InvalidOption> {
+    options.validate()?;
     let tile = tile.clip(view.camera().width, view.camera().height);
     let tracer = Tracer {
         view,
@@ -75,8 +75,8 @@ fn extent(view: &SceneView<'_>) -> f64 {
         .parts()
         .nodes
         .first()
-        .map_or(0.0, |n| n.min.magnitude().max(n.max.magnitude()));
-    bounds.max(view.camera().from.magnitude())
+        .map_or(0.0, |n| n.min.max_abs().max(n.max.max_abs()));
+    bounds.max(view.camera().from.max_abs())
 }
 
 struct Tracer<'a> {
@@ -86,17 +86,17 @@ struct Tracer<'a> {
 }
 
 /// A point on a surface, seen along a ray.
-struct Point<'a> {
-    place: Vec3,
+struct SurfacePoint<'a> {
+    position: Vec3,
     material: &'a Material,
     /// The surface's direction at the point, on the side of the viewer.
-    face: Vec3,
+    geometric_normal: Vec3,
     /// The same for shading, where flat triangles stand for a round surface.
     normal: Vec3,
     /// Whether the viewer is outside.
     from_outside: bool,
     /// How far from the surface a ray has to start in order not to meet it again.
-    clearance: f64,
+    ray_offset: f64,
 }
 
 impl Tracer<'_> {
@@ -104,15 +104,19 @@ impl Tracer<'_> {
         let mut sum = Vec3::default();
         for row in 0..samples {
             for column in 0..samples {
-                let place = |pixel, sample| {
+                let coordinate = |pixel, sample| {
                     f64::from(pixel) + (f64::from(sample) + 0.5) / f64::from(samples)
                 };
-                sum += self.trace(&lens.ray(place(x, column), place(y, row)), 1.0, self.depth);
+                sum += self.trace(
+                    &lens.ray(coordinate(x, column), coordinate(y, row)),
+                    1.0,
+                    self.depth,
+                );
             }
         }
         let mean = sum * (1.0 / f64::from(samples * samples));
         // The conversion saturates, and turns what is no number into 0.
-        mean.array()
+        mean.to_array()
             .map(|component| (component * 255.0 + 0.5) as u8)
     }
 
@@ -122,16 +126,16 @@ impl Tracer<'_> {
         let Some(hit) = nearest(self.view, ray) else {
             return parts.header.background;
         };
-        let point = self.point(ray, hit);
+        let point = self.surface_point(ray, hit);
         let material = point.material;
-        let mut colour = material.colour * material.ambient;
+        let mut color = material.color * material.ambient;
         for light in parts.lights {
-            colour += self.lit(&point, ray, light);
+            color += self.direct_light(&point, ray, light);
         }
-        let mut follow = |direction: Vec3, share: f64| {
-            if depth > 0 && weight * share > WEIGHT_MIN {
-                let next = Ray::new(point.start(direction), direction);
-                colour += self.trace(&next, weight * share, depth - 1) * share;
+        let mut follow = |direction: Vec3, fraction: f64| {
+            if depth > 0 && weight * fraction > WEIGHT_MIN {
+                let next = Ray::new(point.ray_origin(direction), direction);
+                color += self.trace(&next, weight * fraction, depth - 1) * fraction;
             }
         };
         let mut reflection = material.reflection;
@@ -144,79 +148,83 @@ impl Tracer<'_> {
         if reflection > 0.0 {
             follow(reflect(ray.direction, point.normal), reflection);
         }
-        colour
+        color
     }
 
     /// What `light` adds at the point: Lambert's diffuse and Phong's highlight.
-    fn lit(&self, point: &Point<'_>, ray: &Ray, light: &Light) -> Vec3 {
-        let to_light = light.position - point.place;
-        let Some(direction) = to_light.unit() else {
+    fn direct_light(&self, point: &SurfacePoint<'_>, ray: &Ray, light: &Light) -> Vec3 {
+        let to_light = light.position - point.position;
+        let Some(direction) = to_light.normalize() else {
             return Vec3::default();
         };
         let (cosine, material) = (point.normal.dot(direction), point.material);
-        if cosine <= 0.0 || point.face.dot(direction) <= 0.0 {
+        if cosine <= 0.0 || point.geometric_normal.dot(direction) <= 0.0 {
             return Vec3::default();
         }
-        if material.diffuse == 0.0 && material.highlight == 0.0 {
+        if material.diffuse == 0.0 && material.specular == 0.0 {
             return Vec3::default();
         }
-        let shadow = Ray::new(point.start(direction), direction);
-        let share = transmittance(self.view, &shadow, to_light.length() - point.clearance);
-        if share == 0.0 {
+        let shadow = Ray::new(point.ray_origin(direction), direction);
+        let fraction = transmittance(self.view, &shadow, to_light.length() - point.ray_offset);
+        if fraction == 0.0 {
             return Vec3::default();
         }
-        let mut answer = material.colour * (material.diffuse * cosine);
+        let mut color = material.color * (material.diffuse * cosine);
         let mirrored = reflect(ray.direction, point.normal).dot(direction);
-        if material.highlight > 0.0 && mirrored > 0.0 {
-            answer += Vec3::splat(material.highlight * libm::pow(mirrored, material.shine));
+        if material.specular > 0.0 && mirrored > 0.0 {
+            color += Vec3::splat(material.specular * libm::pow(mirrored, material.shininess));
         }
-        answer.times(light.intensity) * share
+        color.mul_elementwise(light.intensity) * fraction
     }
 
-    fn point(&self, ray: &Ray, hit: Hit) -> Point<'_> {
+    fn surface_point(&self, ray: &Ray, hit: Hit) -> SurfacePoint<'_> {
         let parts = self.view.parts();
-        let place = ray.at(hit.t);
-        let (material, face, normal) = match hit.surface {
+        let position = ray.at(hit.t);
+        let (material, geometric_normal, normal) = match hit.surface {
             Surface::Sphere(index) => {
                 let sphere = &parts.spheres[index];
-                let normal = (place - sphere.centre).unit();
+                let normal = (position - sphere.center).normalize();
                 (sphere.material, normal, normal)
             }
             Surface::Triangle(index, u, v) => {
                 let triangle = &parts.triangles[index];
                 let [a, b, c] = triangle.corners;
                 let [na, nb, nc] = triangle.normals;
-                let face = (b - a).cross(c - a).unit();
-                let normal = (na * (1.0 - u - v) + nb * u + nc * v).unit();
-                (triangle.material, face, normal.or(face))
+                let geometric_normal = (b - a).cross(c - a).normalize();
+                let normal = (na * (1.0 - u - v) + nb * u + nc * v).normalize();
+                (
+                    triangle.material,
+                    geometric_normal,
+                    normal.or(geometric_normal),
+                )
             }
         };
         // Something too small to have a direction is seen from the front.
-        let face = face.unwrap_or(-ray.direction);
-        let normal = normal.unwrap_or(face);
-        let from_outside = face.dot(ray.direction) <= 0.0;
+        let geometric_normal = geometric_normal.unwrap_or(-ray.direction);
+        let normal = normal.unwrap_or(geometric_normal);
+        let from_outside = geometric_normal.dot(ray.direction) <= 0.0;
         let side = if from_outside { 1.0 } else { -1.0 };
-        Point {
-            place,
+        SurfacePoint {
+            position,
             material: &parts.materials[material as usize],
-            face: face * side,
+            geometric_normal: geometric_normal * side,
             normal: normal * side,
             from_outside,
-            clearance: 1e-9 * (self.extent + hit.t),
+            ray_offset: 1e-9 * (self.extent + hit.t),
         }
     }
 }
 
-impl Point<'_> {
+impl SurfacePoint<'_> {
     /// Where a ray that leaves in `direction` starts: a little off the surface, on the side that it
     /// goes to.
-    fn start(&self, direction: Vec3) -> Vec3 {
-        let side = if self.face.dot(direction) < 0.0 {
+    fn ray_origin(&self, direction: Vec3) -> Vec3 {
+        let side = if self.geometric_normal.dot(direction) < 0.0 {
             -1.0
         } else {
             1.0
         };
-        self.place + self.face * (self.clearance * side)
+        self.position + self.geometric_normal * (self.ray_offset * side)
     }
 
     /// Index of refraction on the viewer's side, divided by that beyond the surface.
@@ -239,11 +247,11 @@ fn reflect(direction: Vec3, normal: Vec3) -> Vec3 {
 /// `normal` points to the side that the ray comes from.
 fn refract(direction: Vec3, normal: Vec3, ratio: f64) -> Option<Vec3> {
     let cosine = -direction.dot(normal);
-    let rest = 1.0 - ratio * ratio * (1.0 - cosine * cosine);
-    if rest < 0.0 {
+    let cos_squared = 1.0 - ratio * ratio * (1.0 - cosine * cosine);
+    if cos_squared < 0.0 {
         return None;
     }
-    (direction * ratio + normal * (ratio * cosine - rest.sqrt())).unit()
+    (direction * ratio + normal * (ratio * cosine - cos_squared.sqrt())).normalize()
 }
 
 #[cfg(test)]

@@ -45,7 +45,7 @@ fn wall(z: f64) -> [Vec3; 3] {
 const BACKGROUND: Pixel = [51, 102, 153];
 
 #[test]
-fn rays_that_meet_nothing_have_the_background() {
+fn missed_rays_get_background_color() {
     let canvas = render(&background().build().unwrap(), RenderOptions::default());
     assert!(canvas.pixels().iter().all(|&pixel| pixel == BACKGROUND));
 }
@@ -96,7 +96,7 @@ fn a_mirror_shows_what_is_behind_the_camera() {
     });
     builder.polygon(&wall(0.0));
     builder.material(Material {
-        colour: vec3(0.0, 1.0, 0.0),
+        color: vec3(0.0, 1.0, 0.0),
         ambient: 1.0,
         diffuse: 0.0,
         ..Material::default()
@@ -156,9 +156,9 @@ fn total_internal_reflection_loses_no_light() {
         });
         // From above, as the wall is seen from before.
         builder.polygon(&wall(0.0).map(|corner| vec3(corner.x, 0.0, -corner.y)));
-        let colour = vec3(1.0, 0.0, 0.0);
+        let color = vec3(1.0, 0.0, 0.0);
         builder.material(Material {
-            colour,
+            color,
             ambient: 1.0,
             diffuse: 0.0,
             ..Material::default()
@@ -169,7 +169,7 @@ fn total_internal_reflection_loses_no_light() {
 }
 
 #[test]
-fn tiles_in_any_order_make_the_image_byte_for_byte() {
+fn image_is_independent_of_tile_size_and_order() {
     let mut scene = balls::scene(2).unwrap();
     scene
         .set_camera(Camera {
@@ -232,7 +232,7 @@ fn supersampling_averages_the_pixel() {
 }
 
 #[test]
-fn options_and_tiles_out_of_range_are_no_panic() {
+fn out_of_range_options_and_tiles_do_not_panic() {
     let scene = background().build().unwrap();
     let view = scene.view();
     let tile = Tile {
@@ -252,18 +252,18 @@ fn options_and_tiles_out_of_range_are_no_panic() {
     assert!(render_tile(&view, outside, options).unwrap().is_empty());
     let samples = |samples| render_tile(&view, tile, RenderOptions { samples, ..options });
     assert_eq!(samples(0).unwrap_err().option, "--samples");
-    assert_eq!(samples(1000).unwrap_err().found, "1000");
+    assert_eq!(samples(1000).unwrap_err().value, "1000");
     let depth = RenderOptions {
         depth: 99,
         ..options
     };
-    let refused = render_tile(&view, tile, depth).unwrap_err();
-    assert_eq!(refused.found, "99");
+    let error = render_tile(&view, tile, depth).unwrap_err();
+    assert_eq!(error.value, "99");
 }
 
 /// Mirrors between which a ray would bounce for ever, looked at from every odd direction.
 #[test]
-fn halls_of_mirrors_end_and_odd_cameras_see() {
+fn facing_mirrors_and_extreme_cameras_terminate() {
     for (up, angle_degrees) in [
         (vec3(0.0, 0.0, 1.0), 45.0),
         (vec3(0.0, 0.0, -1.0), 179.999),

@@ -41,12 +41,12 @@ pub enum SceneError {
         count: usize,
     },
     /// A slice is longer or shorter than the header says.
-    #[error("the header announces {announced} {items}, the slice holds {count}")]
+    #[error("the header announces {declared} {items}, the slice holds {count}")]
     Count {
         /// The kind of thing.
         items: &'static str,
         /// The header's number.
-        announced: u32,
+        declared: u32,
         /// The slice's number.
         count: usize,
     },
@@ -85,17 +85,17 @@ impl<'a> SceneView<'a> {
     /// Checks that `parts` make a scene, in time linear in their size.
     pub fn check(parts: SceneParts<'a>) -> Result<Self, SceneError> {
         let header = parts.header;
-        for (items, announced, count) in [
+        for (items, declared, count) in [
             ("materials", header.materials, parts.materials.len()),
             ("spheres", header.spheres, parts.spheres.len()),
             ("triangles", header.triangles, parts.triangles.len()),
             ("lights", header.lights, parts.lights.len()),
             ("nodes", header.nodes, parts.nodes.len()),
         ] {
-            if announced as usize != count {
+            if declared as usize != count {
                 return Err(SceneError::Count {
                     items,
-                    announced,
+                    declared,
                     count,
                 });
             }
@@ -132,8 +132,8 @@ pub(super) fn check_values(parts: &SceneParts<'_>) -> Result<(), SceneError> {
     }
     let materials = parts.materials.len();
     check_camera(&parts.header.camera)?;
-    check_each("background", &[parts.header.background], |&colour| {
-        background_rule(colour)
+    check_each("background", &[parts.header.background], |&color| {
+        background_rule(color)
     })?;
     check_each("material", parts.materials, material_rule)?;
     check_each("sphere", parts.spheres, |sphere| {
@@ -148,10 +148,10 @@ pub(super) fn check_values(parts: &SceneParts<'_>) -> Result<(), SceneError> {
 fn check_each<T>(
     item: &'static str,
     all: &[T],
-    broken_rule: impl Fn(&T) -> Option<&'static str>,
+    violation: impl Fn(&T) -> Option<&'static str>,
 ) -> Result<(), SceneError> {
-    for (index, each) in all.iter().enumerate() {
-        if let Some(rule) = broken_rule(each) {
+    for (index, value) in all.iter().enumerate() {
+        if let Some(rule) = violation(value) {
             return Err(SceneError::Value { item, index, rule });
         }
     }
@@ -170,16 +170,19 @@ pub(super) fn check_camera(camera: &Camera) -> Result<(), SceneError> {
 // A comparison with a NaN is false, so each rule asks for what must hold, never for what must not.
 
 fn camera_rule(camera: &Camera) -> Option<&'static str> {
-    first_broken([
+    first_violation([
         (
-            is_place(camera.from) && is_place(camera.at),
+            is_valid_point(camera.from) && is_valid_point(camera.at),
             "coordinates must be at most 1e12",
         ),
         (
-            (camera.at - camera.from).unit().is_some(),
+            (camera.at - camera.from).normalize().is_some(),
             "the point looked at is the eye",
         ),
-        (camera.up.unit().is_some(), "the up direction has no length"),
+        (
+            camera.up.normalize().is_some(),
+            "the up direction has no length",
+        ),
         (
             camera.angle_degrees > 0.0 && camera.angle_degrees < 180.0,
             "the angle of view must lie between 0 and 180 degrees",
@@ -191,9 +194,9 @@ fn camera_rule(camera: &Camera) -> Option<&'static str> {
     ])
 }
 
-fn background_rule(colour: Vec3) -> Option<&'static str> {
-    first_broken([(
-        colour.all(is_coefficient),
+fn background_rule(color: Vec3) -> Option<&'static str> {
+    first_violation([(
+        color.all(is_coefficient),
         "the colour's components must be 0 to 1e6",
     )])
 }
@@ -202,15 +205,15 @@ pub(super) fn material_rule(material: &Material) -> Option<&'static str> {
     let coefficients = [
         material.ambient,
         material.diffuse,
-        material.highlight,
-        material.shine,
+        material.specular,
+        material.shininess,
         material.reflection,
         material.transmission,
         material.refraction_index,
     ];
-    first_broken([
+    first_violation([
         (
-            material.colour.all(is_coefficient),
+            material.color.all(is_coefficient),
             "the colour's components must be 0 to 1e6",
         ),
         (
@@ -225,8 +228,11 @@ pub(super) fn material_rule(material: &Material) -> Option<&'static str> {
 }
 
 fn sphere_rule(sphere: &Sphere, materials: usize) -> Option<&'static str> {
-    first_broken([
-        (is_place(sphere.centre), "coordinates must be at most 1e12"),
+    first_violation([
+        (
+            is_valid_point(sphere.center),
+            "coordinates must be at most 1e12",
+        ),
         (
             sphere.radius > 0.0 && sphere.radius <= COORDINATE_MAX,
             "the radius must be above 0 and at most 1e12",
@@ -239,13 +245,13 @@ fn sphere_rule(sphere: &Sphere, materials: usize) -> Option<&'static str> {
 }
 
 fn triangle_rule(triangle: &Triangle, materials: usize) -> Option<&'static str> {
-    first_broken([
+    first_violation([
         (
-            triangle.corners.into_iter().all(is_place),
+            triangle.corners.into_iter().all(is_valid_point),
             "coordinates must be at most 1e12",
         ),
         (
-            triangle.normals.into_iter().all(is_place),
+            triangle.normals.into_iter().all(is_valid_point),
             "normals must be at most 1e12",
         ),
         (
@@ -256,8 +262,11 @@ fn triangle_rule(triangle: &Triangle, materials: usize) -> Option<&'static str> 
 }
 
 fn light_rule(light: &Light) -> Option<&'static str> {
-    first_broken([
-        (is_place(light.position), "coordinates must be at most 1e12"),
+    first_violation([
+        (
+            is_valid_point(light.position),
+            "coordinates must be at most 1e12",
+        ),
         (
             light.intensity.all(is_coefficient),
             "the intensity's components must be 0 to 1e6",
@@ -265,14 +274,14 @@ fn light_rule(light: &Light) -> Option<&'static str> {
     ])
 }
 
-fn first_broken<const N: usize>(rules: [(bool, &'static str); N]) -> Option<&'static str> {
+fn first_violation<const N: usize>(rules: [(bool, &'static str); N]) -> Option<&'static str> {
     rules
         .into_iter()
         .find(|(holds, _)| !holds)
         .map(|(_, rule)| rule)
 }
 
-fn is_place(point: Vec3) -> bool {
+fn is_valid_point(point: Vec3) -> bool {
     point.all(|coordinate| coordinate.abs() <= COORDINATE_MAX)
 }
 
@@ -285,33 +294,33 @@ fn is_coefficient(value: f64) -> bool {
 /// In preorder, whatever follows a leaf is the right child that has waited the shortest, so a walk
 /// that checks just this has checked the shape. The depth is that of the node the walk stands at.
 fn check_tree(parts: &SceneParts<'_>) -> Result<(), SceneError> {
-    let mut waiting: Vec<(u32, usize)> = Vec::new();
+    let mut pending: Vec<(u32, usize)> = Vec::new();
     let mut depth = 0;
     let (mut spheres, mut triangles) = (0usize, 0usize);
     let mut ended = parts.nodes.is_empty();
     for (index, node) in parts.nodes.iter().enumerate() {
-        let broken = |rule| SceneError::Tree { node: index, rule };
+        let invalid = |rule| SceneError::Tree { node: index, rule };
         if ended {
-            return Err(broken("it follows the end of the tree"));
+            return Err(invalid("it follows the end of the tree"));
         }
         if !node.is_leaf() {
             if depth == TREE_DEPTH_MAX {
-                return Err(broken("the tree is too deep"));
+                return Err(invalid("the tree is too deep"));
             }
             depth += 1;
-            waiting.push((node.right, depth));
+            pending.push((node.right, depth));
             continue;
         }
         if (node.first_sphere as usize, node.first_triangle as usize) != (spheres, triangles) {
-            return Err(broken(
+            return Err(invalid(
                 "its primitives do not follow those of the leaf before",
             ));
         }
         spheres += usize::from(node.spheres);
         triangles += usize::from(node.triangles);
-        match waiting.pop() {
-            Some((next, its_depth)) if next as usize == index + 1 => depth = its_depth,
-            Some(_) => return Err(broken("no right child follows this leaf")),
+        match pending.pop() {
+            Some((next, child_depth)) if next as usize == index + 1 => depth = child_depth,
+            Some(_) => return Err(invalid("no right child follows this leaf")),
             None => ended = true,
         }
     }

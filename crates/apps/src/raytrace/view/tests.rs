@@ -7,7 +7,7 @@ use super::super::vector::vec3;
 use super::super::{RenderOptions, Scene, SceneBuilder, Tile, balls, render_tile};
 use super::*;
 
-fn item_at_fault(builder: SceneBuilder) -> &'static str {
+fn invalid_item(builder: SceneBuilder) -> &'static str {
     match builder.build() {
         Err(SceneError::Value { item, .. }) => item,
         other => panic!("gave {other:?}"),
@@ -15,13 +15,13 @@ fn item_at_fault(builder: SceneBuilder) -> &'static str {
 }
 
 #[test]
-fn each_impossible_value_is_refused() {
+fn invalid_values_are_rejected() {
     let nan = f64::NAN;
     let empty = SceneBuilder::default;
     let with = |add: &dyn Fn(&mut SceneBuilder)| {
         let mut builder = empty();
         add(&mut builder);
-        item_at_fault(builder)
+        invalid_item(builder)
     };
     let origin = Vec3::default();
     for radius in [0.0, -1.0, nan, f64::INFINITY, 1e13] {
@@ -34,7 +34,7 @@ fn each_impossible_value_is_refused() {
     let opaque = Material::default();
     for material in [
         Material {
-            shine: nan,
+            shininess: nan,
             ..opaque
         },
         Material {
@@ -47,7 +47,7 @@ fn each_impossible_value_is_refused() {
             ..opaque
         },
         Material {
-            colour: Vec3::splat(1e9),
+            color: Vec3::splat(1e9),
             ..opaque
         },
     ] {
@@ -85,7 +85,7 @@ fn each_impossible_value_is_refused() {
 }
 
 #[test]
-fn empty_and_absurd_images_are_refused() {
+fn empty_and_oversized_images_are_rejected() {
     for (width, height) in [
         (0, 1),
         (1, 0),
@@ -107,7 +107,7 @@ fn empty_and_absurd_images_are_refused() {
 }
 
 #[test]
-fn degenerate_triangles_are_left_out() {
+fn degenerate_triangles_are_dropped() {
     let mut builder = SceneBuilder::default();
     builder.polygon(&[Vec3::splat(1.0); 3]);
     builder.patch(&[Vec3::splat(1.0), Vec3::splat(2.0), Vec3::splat(3.0)], &[]);
@@ -119,7 +119,7 @@ fn sample() -> Scene {
 }
 
 #[test]
-fn counts_must_be_those_of_the_header() {
+fn slice_lengths_must_match_header() {
     let scene = sample();
     let parts = SceneParts {
         spheres: &scene.parts().spheres[1..],
@@ -127,7 +127,7 @@ fn counts_must_be_those_of_the_header() {
     };
     let expected = SceneError::Count {
         items: "spheres",
-        announced: 91,
+        declared: 91,
         count: 90,
     };
     assert_eq!(SceneView::check(parts).unwrap_err(), expected);
@@ -157,7 +157,7 @@ fn chain(length: usize, leans_left: bool) -> Vec<Node> {
 }
 
 #[test]
-fn only_a_tree_in_preorder_is_a_tree() {
+fn malformed_bvh_is_rejected() {
     let scene = SceneBuilder::default().build().unwrap();
     let check = |nodes: &[Node]| {
         let header = SceneHeader {
@@ -189,15 +189,15 @@ fn only_a_tree_in_preorder_is_a_tree() {
         assert!(check(&broken).is_err(), "{index} to {right}");
     }
     assert!(check(&tree[..6]).is_err());
-    let mut empty_promise = tree.clone();
-    empty_promise[6].spheres = 1;
-    assert!(check(&empty_promise).is_err());
+    let mut missing_sphere = tree.clone();
+    missing_sphere[6].spheres = 1;
+    assert!(check(&missing_sphere).is_err());
 }
 
 proptest! {
     /// Whatever a byte is overwritten with, the scene is refused or rendered; neither takes long.
     #[test]
-    fn damaged_bytes_do_no_harm(slice in 0usize..4, at: prop::sample::Index, value: u8) {
+    fn corrupt_scene_is_rejected_or_renders(slice in 0usize..4, at: prop::sample::Index, value: u8) {
         let scene = sample();
         let parts = scene.parts();
         let mut header = *parts.header;
@@ -213,14 +213,14 @@ proptest! {
         };
         let at = at.index(bytes.len());
         bytes[at] = value;
-        let damaged = SceneParts {
+        let corrupt = SceneParts {
             header: &header,
             spheres: &spheres,
             triangles: &triangles,
             nodes: &nodes,
             ..parts
         };
-        if let Ok(view) = SceneView::check(damaged) {
+        if let Ok(view) = SceneView::check(corrupt) {
             let tile = Tile { x: 0, y: 0, width: 12, height: 12 };
             let pixels = render_tile(&view, tile, RenderOptions::default()).unwrap();
             prop_assert!(pixels.len() <= tile.pixels());

@@ -9,23 +9,23 @@
 //! The seed decides who is killed when, to the nanosecond of the plan. What each process is doing at
 //! that moment it does not decide: that is the real world's part.
 
-mod draw;
+mod generator;
 
 use std::time::Duration;
 
 use clap::Args;
 
-use crate::Usage;
-use crate::units::{parse_duration, show_duration};
-use draw::Draw;
-pub(super) use draw::{Strike, StrikeKind};
+use crate::UsageError;
+use crate::units::{format_duration, parse_duration};
+use generator::FaultGenerator;
+pub(super) use generator::{Fault, FaultKind};
 
 /// In less than this nobody comes back, so a run would make no progress.
-const EVERY_MIN: Duration = Duration::from_millis(50);
-const EVERY: Duration = Duration::from_secs(1);
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);
 /// A program that works as long as chaos lasts goes on for this long, so that one sees how the last
 /// victims come back.
-pub(super) const AFTERMATH: Duration = Duration::from_secs(1);
+pub(super) const RECOVERY_TAIL: Duration = Duration::from_secs(1);
 
 /// What the user wants of chaos.
 #[derive(Debug, Clone, Args)]
@@ -53,45 +53,51 @@ pub(crate) struct ChaosOptions {
 
 impl ChaosOptions {
     /// How long chaos shall last, if there shall be any.
-    pub(super) fn time(&self) -> Option<Duration> {
+    pub(super) fn duration(&self) -> Option<Duration> {
         self.chaos
     }
 
     /// The chaos that is wanted, among so many stations and page servers.
-    pub(super) fn plan(&self, stations: u32, servers: u32) -> Result<Option<Chaos>, Usage> {
-        let every = self.chaos_every.unwrap_or(EVERY);
-        let Some(time) = self.chaos else {
+    pub(super) fn schedule(
+        &self,
+        stations: u32,
+        servers: u32,
+    ) -> Result<Option<ChaosSchedule>, UsageError> {
+        let interval = self.chaos_every.unwrap_or(DEFAULT_INTERVAL);
+        let Some(duration) = self.chaos else {
             return match (self.chaos_every, self.chaos_seed) {
                 (None, None) => Ok(None),
-                _ => Err(Usage(
+                _ => Err(UsageError(
                     "--chaos-every and --chaos-seed say how --chaos kills; give --chaos TIME, too"
                         .to_owned(),
                 )),
             };
         };
-        if every < EVERY_MIN {
-            return Err(Usage(format!(
+        if interval < MIN_INTERVAL {
+            return Err(UsageError(format!(
                 "--chaos-every {}: nobody comes back in less than {}; give at least that",
-                show_duration(every),
-                show_duration(EVERY_MIN)
+                format_duration(interval),
+                format_duration(MIN_INTERVAL)
             )));
         }
-        if time < every {
-            return Err(Usage(format!(
+        if duration < interval {
+            return Err(UsageError(format!(
                 "--chaos {}: too short for one strike every {}; make it longer, or give a shorter \
                  --chaos-every",
-                show_duration(time),
-                show_duration(every)
+                format_duration(duration),
+                format_duration(interval)
             )));
         }
-        let seed = self.chaos_seed.unwrap_or_else(any_seed);
-        let draw = Draw::new(seed, every, time, (stations, servers));
-        Ok(Some(Chaos::new(seed, every, time, draw)))
+        let seed = self.chaos_seed.unwrap_or_else(random_seed);
+        let generator = FaultGenerator::new(seed, interval, duration, (stations, servers));
+        Ok(Some(ChaosSchedule::new(
+            seed, interval, duration, generator,
+        )))
     }
 }
 
 /// A seed that is short enough to be typed.
-fn any_seed() -> u64 {
+fn random_seed() -> u64 {
     use std::hash::{BuildHasher, RandomState};
     // The standard library's only source of randomness.
     RandomState::new().hash_one(0u8) % 1_000_000
@@ -99,35 +105,40 @@ fn any_seed() -> u64 {
 
 /// The strikes still to come.
 #[derive(Debug)]
-pub(super) struct Chaos {
+pub(super) struct ChaosSchedule {
     pub(super) seed: u64,
-    pub(super) every: Duration,
-    pub(super) time: Duration,
-    draw: Draw,
-    next: Option<Strike>,
+    pub(super) interval: Duration,
+    pub(super) duration: Duration,
+    generator: FaultGenerator,
+    next: Option<Fault>,
 }
 
-impl Chaos {
-    fn new(seed: u64, every: Duration, time: Duration, mut draw: Draw) -> Self {
-        let next = draw.next();
+impl ChaosSchedule {
+    fn new(
+        seed: u64,
+        interval: Duration,
+        duration: Duration,
+        mut generator: FaultGenerator,
+    ) -> Self {
+        let next = generator.next();
         Self {
             seed,
-            every,
-            time,
-            draw,
+            interval,
+            duration,
+            generator,
             next,
         }
     }
 
     /// When the next strike is due, since the program was set up.
-    pub(super) fn next(&self) -> Option<Duration> {
-        self.next.as_ref().map(|strike| strike.at)
+    pub(super) fn next_due(&self) -> Option<Duration> {
+        self.next.as_ref().map(|fault| fault.at)
     }
 
     /// Takes a strike that is due at `now`.
-    pub(super) fn take_due(&mut self, now: Duration) -> Option<Strike> {
-        let due = self.next.take_if(|strike| strike.at <= now)?;
-        self.next = self.draw.next();
+    pub(super) fn take_due(&mut self, now: Duration) -> Option<Fault> {
+        let due = self.next.take_if(|fault| fault.at <= now)?;
+        self.next = self.generator.next();
         Some(due)
     }
 
@@ -141,17 +152,17 @@ impl Chaos {
 mod tests {
     use super::*;
 
-    fn options(chaos: Option<u64>, every: Option<u64>, seed: Option<u64>) -> ChaosOptions {
+    fn options(chaos: Option<u64>, interval: Option<u64>, seed: Option<u64>) -> ChaosOptions {
         ChaosOptions {
             chaos: chaos.map(Duration::from_millis),
-            chaos_every: every.map(Duration::from_millis),
+            chaos_every: interval.map(Duration::from_millis),
             chaos_seed: seed,
         }
     }
 
     #[test]
-    fn what_makes_no_chaos_is_wrong_usage() {
-        for (wished, word) in [
+    fn invalid_chaos_options_are_usage_errors() {
+        for (args, word) in [
             (options(Some(0), None, None), "too short"),
             (options(Some(900), None, None), "too short"),
             (options(Some(900), Some(1000), None), "too short"),
@@ -159,20 +170,20 @@ mod tests {
             (options(None, Some(500), None), "--chaos TIME"),
             (options(None, None, Some(1)), "--chaos TIME"),
         ] {
-            let Usage(text) = wished.plan(2, 1).unwrap_err();
+            let UsageError(text) = args.schedule(2, 1).unwrap_err();
             assert!(text.contains(word), "{text}");
         }
-        assert!(options(None, None, None).plan(2, 1).unwrap().is_none());
+        assert!(options(None, None, None).schedule(2, 1).unwrap().is_none());
     }
 
     #[test]
-    fn strikes_are_taken_when_they_are_due() {
+    fn faults_are_returned_when_due() {
         let mut chaos = options(Some(3000), None, Some(1))
-            .plan(2, 1)
+            .schedule(2, 1)
             .unwrap()
             .unwrap();
         let mut taken = 0;
-        while let Some(at) = chaos.next() {
+        while let Some(at) = chaos.next_due() {
             assert!(chaos.take_due(at - Duration::from_nanos(1)).is_none());
             assert_eq!(chaos.take_due(at).unwrap().at, at);
             taken += 1;

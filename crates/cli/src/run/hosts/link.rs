@@ -147,7 +147,7 @@ impl Link {
         spawn("plurix-link", move || {
             // The launcher may already be exiting.
             let emit = |event| drop(events.send((index, event)));
-            let result = converse(input, output, &script, &emit);
+            let result = bootstrap_and_forward(input, output, &script, &emit);
             let lines = std::iter::from_fn(|| last_errors.recv_timeout(LAST_ERROR_WAIT).ok());
             let lines: Vec<_> = lines.take(1000).filter(|it| !it.is_empty()).collect();
             emit(LinkEvent::Closed(match result {
@@ -179,7 +179,7 @@ impl Link {
 }
 
 /// Bootstraps the agent, and then forwards its replies until its output ends.
-fn converse(
+fn bootstrap_and_forward(
     mut input: ChildStdin,
     output: ChildStdout,
     script: &[u8],

@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use clap::Args;
 
 use super::link::Shell;
-use crate::Usage;
+use crate::UsageError;
 use crate::run::Options;
 
 /// Maximum number of stations, as for `--stations`.
@@ -51,13 +51,13 @@ impl Hosts {
         } else if !given.hosts.is_empty() {
             (given.hosts.clone(), ssh)
         } else if given.ssh.is_some() {
-            return Err(Usage("--ssh needs --hosts or --hostfile".to_owned()).into());
+            return Err(UsageError("--ssh needs --hosts or --hostfile".to_owned()).into());
         } else if let Some(nodes) = slurm_nodes()? {
             (nodes, Shell::Slurm)
         } else {
             return Ok(None);
         };
-        refuse_local_options(options, &shell)?;
+        reject_local_options(options, &shell)?;
         let (names, slots) = distinct(listed)?;
         if !options.passed_on.has_stations {
             options.stations = slots.len() as u32;
@@ -67,7 +67,7 @@ impl Hosts {
             options.page_servers = default_page_servers(count);
         } else if servers as usize > count {
             let text = format!("--page-servers {servers} needs {servers} hosts, not {count}");
-            return Err(Usage(text).into());
+            return Err(UsageError(text).into());
         }
         let dir = options.dir.take().map(std::path::absolute).transpose();
         let dir = dir.context("cannot resolve --dir")?;
@@ -86,15 +86,15 @@ pub(super) fn default_page_servers(hosts: usize) -> u32 {
     if hosts >= 3 { 3 } else { 1 }
 }
 
-fn refuse_local_options(options: &Options, shell: &Shell) -> Result<(), Usage> {
+fn reject_local_options(options: &Options, shell: &Shell) -> Result<(), UsageError> {
     let local = [
         ("--kill", !options.kill.is_empty()),
-        ("--chaos", options.chaos.time().is_some()),
+        ("--chaos", options.chaos.duration().is_some()),
         ("--spread", options.spread),
         ("--listen", options.listen.is_some()),
         ("--restore", options.restore.point().is_some()),
         ("--timeline", options.timeline.is_some()),
-        ("--snoop", options.settings.snoops()),
+        ("--snoop", options.settings.is_snooping()),
     ];
     let remedy = match shell {
         Shell::Ssh(_) => "remove it",
@@ -102,10 +102,10 @@ fn refuse_local_options(options: &Options, shell: &Shell) -> Result<(), Usage> {
     };
     if let Some((name, _)) = local.iter().find(|(_, is_given)| *is_given) {
         let text = format!("{name} is not supported on several hosts; {remedy}");
-        return Err(Usage(text));
+        return Err(UsageError(text));
     }
-    match options.passed_on.protection.first() {
-        Some(option) => Err(Usage(format!(
+    match options.passed_on.security.first() {
+        Some(option) => Err(UsageError(format!(
             "{} (or PLURIX_KEYS) is not supported on several hosts, where each run creates its \
              own keys; {remedy}",
             option.display()
@@ -115,18 +115,18 @@ fn refuse_local_options(options: &Options, shell: &Shell) -> Result<(), Usage> {
 }
 
 /// The distinct names in `listed`, and the index of each entry among them.
-fn distinct(listed: Vec<String>) -> Result<(Vec<String>, Vec<usize>), Usage> {
+fn distinct(listed: Vec<String>) -> Result<(Vec<String>, Vec<usize>), UsageError> {
     if !(1..=STATIONS_MAX).contains(&listed.len()) {
         let count = listed.len();
         let text = format!("{count} hosts are listed; expected 1 to {STATIONS_MAX}");
-        return Err(Usage(text));
+        return Err(UsageError(text));
     }
     let (mut names, mut slots) = (Vec::new(), Vec::new());
     for name in listed {
         // A leading hyphen would make the name an option of the remote shell.
         if name.is_empty() || name.starts_with('-') || name.contains(char::is_whitespace) {
             let text = format!("invalid host '{name}': expected a name like node1 or user@node1");
-            return Err(Usage(text));
+            return Err(UsageError(text));
         }
         let known = names.iter().position(|other| *other == name);
         slots.push(known.unwrap_or(names.len()));
@@ -137,10 +137,10 @@ fn distinct(listed: Vec<String>) -> Result<(Vec<String>, Vec<usize>), Usage> {
     Ok((names, slots))
 }
 
-fn read_hostfile(file: &Path) -> Result<Vec<String>, Usage> {
+fn read_hostfile(file: &Path) -> Result<Vec<String>, UsageError> {
     let text = std::fs::read_to_string(file).map_err(|error| error.to_string());
     let hosts = text.and_then(|text| parse_hostfile(&text));
-    hosts.map_err(|why| Usage(format!("--hostfile {}: {why}", file.display())))
+    hosts.map_err(|reason| UsageError(format!("--hostfile {}: {reason}", file.display())))
 }
 
 fn parse_hostfile(text: &str) -> Result<Vec<String>, String> {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::keys::JobKeys;
 use super::network::Endpoint;
-use crate::run::plan::Who;
+use crate::run::kill_spec::MemberId;
 
 const HEARTBEAT_PERIOD: Duration = Duration::from_millis(250);
 /// Maximum number of messages queued for a peer that does not read. Further ones are dropped.
@@ -41,18 +41,18 @@ pub(super) enum Request {
 pub(super) enum Reply {
     /// The first message on a connection, with the committed job that the agent runs.
     Hello(Option<Box<Job>>),
-    Prepared(Survey),
+    Prepared(HostInfo),
     /// The reachable addresses of each endpoint.
     Reached(Vec<Vec<IpAddr>>),
     /// The agent runs the job, and knows that it is committed.
     Committed,
     /// A line of a member's output.
     Line {
-        who: Who,
+        member: MemberId,
         text: String,
     },
-    Died {
-        who: Who,
+    Exited {
+        member: MemberId,
         cause: String,
     },
     Notice(String),
@@ -71,7 +71,7 @@ pub(super) enum Reply {
 
 /// What a host offers to a new job.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Survey {
+pub(super) struct HostInfo {
     pub(super) endpoint: Endpoint,
     /// The most recent replica in the data directory.
     pub(super) replica: Option<Replica>,
@@ -106,7 +106,7 @@ pub(super) struct Job {
 /// A page server of a job.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Server {
-    pub(super) who: Who,
+    pub(super) member: MemberId,
     pub(super) host: usize,
     pub(super) address: SocketAddr,
     /// Name of its directory within the data directory.

@@ -18,10 +18,10 @@ use super::link::{Link, LinkEvent, Shell, bootstrap_script, executable_identity}
 use super::protocol::{Job, Reply, Request};
 use super::{Hosts, random};
 use crate::run::clock::ActiveClock;
-use crate::units::show_duration;
+use crate::units::format_duration;
 
 /// Lower bound for the time without a heartbeat after which a host is reported as lost.
-const SILENCE_MIN: Duration = Duration::from_secs(2);
+const MIN_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A remote shell that is silent for this long is killed.
 const LINK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before the first reconnection attempt. It doubles up to [`LINK_TIMEOUT`].
@@ -52,10 +52,10 @@ pub(super) struct Host {
     /// Why the host is not up.
     pub(super) problem: String,
     /// The committed job that the agent ran when the launcher connected.
-    pub(super) found: Option<Box<Job>>,
+    pub(super) running_job: Option<Box<Job>>,
     /// The answer to the latest request.
     pub(super) answer: Option<Reply>,
-    pub(super) heard_at: Duration,
+    pub(super) last_seen: Duration,
     /// Set if the host cannot run stations.
     is_retired: bool,
     script: Vec<u8>,
@@ -81,9 +81,9 @@ impl Host {
 
 /// Something that the supervisor shows or counts.
 #[derive(Debug)]
-pub(in crate::run) enum News {
-    Line(crate::run::plan::Who, String),
-    Died(crate::run::plan::Who, String),
+pub(in crate::run) enum HostEvent {
+    Line(crate::run::kill_spec::MemberId, String),
+    Exited(crate::run::kill_spec::MemberId, String),
     Notice(String),
     Warning(String),
 }
@@ -100,7 +100,7 @@ pub(in crate::run) struct Remote {
     /// Peak resident memory of any station and of any page server, in bytes.
     pub(in crate::run) peak_bytes: (u64, u64),
     pub(super) clock: ActiveClock,
-    silence_max: Duration,
+    heartbeat_timeout: Duration,
     events: Sender<(usize, LinkEvent)>,
     inbox: Receiver<(usize, LinkEvent)>,
 }
@@ -128,9 +128,9 @@ impl Remote {
                 name: name.clone(),
                 state: State::Closed,
                 problem: "the remote shell does not respond".to_owned(),
-                found: None,
+                running_job: None,
                 answer: None,
-                heard_at: Duration::ZERO,
+                last_seen: Duration::ZERO,
                 script: bootstrap_script(&identity, &arguments)?,
                 is_retired: false,
                 link: None,
@@ -148,7 +148,7 @@ impl Remote {
             is_owner: false,
             peak_bytes: (0, 0),
             clock: ActiveClock::new(),
-            silence_max: SILENCE_MIN.max(2 * failure_timeout),
+            heartbeat_timeout: MIN_HEARTBEAT_TIMEOUT.max(2 * failure_timeout),
             events,
             inbox,
         };
@@ -164,7 +164,7 @@ impl Remote {
     fn open(&mut self, index: usize) {
         let host = &mut self.hosts[index];
         host.link.take().into_iter().for_each(Link::close);
-        host.heard_at = self.clock.now();
+        host.last_seen = self.clock.now();
         let events = (index, self.events.clone());
         match Link::open(&self.config.shell, &host.name, host.script.clone(), events) {
             Ok(link) => {
@@ -179,29 +179,29 @@ impl Remote {
     ///
     /// # Errors
     /// If the job cannot continue: it was stopped, or too many hosts have reported a failure.
-    pub(in crate::run) fn poll(&mut self, wait: Duration) -> anyhow::Result<Vec<News>> {
-        let mut news = Vec::new();
+    pub(in crate::run) fn poll(&mut self, wait: Duration) -> anyhow::Result<Vec<HostEvent>> {
+        let mut host_events = Vec::new();
         let mut next = self.inbox.recv_timeout(wait).ok();
         while let Some((index, event)) = next {
-            self.handle(index, event, &mut news)?;
+            self.handle(index, event, &mut host_events)?;
             next = self.inbox.try_recv().ok();
         }
-        (0..self.hosts.len()).for_each(|index| self.check(index, &mut news));
-        Ok(news)
+        (0..self.hosts.len()).for_each(|index| self.check(index, &mut host_events));
+        Ok(host_events)
     }
 
     fn handle(
         &mut self,
         index: usize,
         event: LinkEvent,
-        news: &mut Vec<News>,
+        host_events: &mut Vec<HostEvent>,
     ) -> anyhow::Result<()> {
         let host = &mut self.hosts[index];
-        host.heard_at = self.clock.now();
+        host.last_seen = self.clock.now();
         match event {
             LinkEvent::Closed(problem) => {
                 (host.requests, host.is_linked) = (None, false);
-                self.lose(index, State::Closed, problem, news);
+                self.mark_lost(index, State::Closed, problem, host_events);
                 return Ok(());
             }
             LinkEvent::Opened(requests) => host.requests = Some(requests),
@@ -210,12 +210,15 @@ impl Remote {
             }
             _ if host.state == State::Excluded => {}
             LinkEvent::Copying | LinkEvent::Heartbeat => {}
-            LinkEvent::Reply(reply) => self.handle_reply(index, reply, news)?,
+            LinkEvent::Reply(reply) => self.handle_reply(index, reply, host_events)?,
         }
         let host = &mut self.hosts[index];
         if host.state == State::Silent {
             host.state = State::Up;
-            news.push(News::Notice(format!("host {} responds again", host.name)));
+            host_events.push(HostEvent::Notice(format!(
+                "host {} responds again",
+                host.name
+            )));
         }
         Ok(())
     }
@@ -224,22 +227,24 @@ impl Remote {
         &mut self,
         index: usize,
         reply: Reply,
-        news: &mut Vec<News>,
+        host_events: &mut Vec<HostEvent>,
     ) -> anyhow::Result<()> {
         let host = &mut self.hosts[index];
         let name = host.name.clone();
         match reply {
-            Reply::Hello(found) => {
-                (host.state, host.found) = (State::Up, found);
+            Reply::Hello(running_job) => {
+                (host.state, host.running_job) = (State::Up, running_job);
                 host.is_retired = false;
                 if host.reconnects > 0 {
-                    news.push(News::Notice(format!("reconnected to host {name}")));
+                    host_events.push(HostEvent::Notice(format!("reconnected to host {name}")));
                 }
                 self.send_job(index);
             }
-            Reply::Line { who, text } => news.push(News::Line(who, text)),
-            Reply::Died { who, cause } => news.push(News::Died(who, cause)),
-            Reply::Notice(text) => news.push(News::Notice(format!("host {name}: {text}"))),
+            Reply::Line { member, text } => host_events.push(HostEvent::Line(member, text)),
+            Reply::Exited { member, cause } => host_events.push(HostEvent::Exited(member, cause)),
+            Reply::Notice(text) => {
+                host_events.push(HostEvent::Notice(format!("host {name}: {text}")))
+            }
             Reply::Memory {
                 station_bytes,
                 server_bytes,
@@ -250,7 +255,7 @@ impl Remote {
                 host.reconnects = 0;
             }
             Reply::Failed(problem) => {
-                self.lose(index, State::Excluded, problem.clone(), news);
+                self.mark_lost(index, State::Excluded, problem.clone(), host_events);
                 let is_usable = |name: &str| {
                     let host = self.hosts.iter().find(|it| it.name == name);
                     host.is_some_and(|it| it.state != State::Excluded)
@@ -273,7 +278,7 @@ impl Remote {
                     bail!("no host is left that can run stations; on host {name}, {reason}");
                 }
                 let text = format!("moving the stations of host {name} to other hosts: {reason}");
-                news.push(News::Warning(text));
+                host_events.push(HostEvent::Warning(text));
             }
             Reply::Stopping => bail!("another plurix run with the same --dir has stopped the job"),
             answer @ (Reply::Prepared(_) | Reply::Reached(_) | Reply::Committed) => {
@@ -297,38 +302,50 @@ impl Remote {
         }
     }
 
-    fn lose(&mut self, index: usize, state: State, problem: String, news: &mut Vec<News>) {
+    fn mark_lost(
+        &mut self,
+        index: usize,
+        state: State,
+        problem: String,
+        host_events: &mut Vec<HostEvent>,
+    ) {
         let host = &mut self.hosts[index];
         if host.state == State::Excluded {
             return;
         }
         // Problems during start-up are reported when the host is excluded.
         if self.job.is_some() && (host.state == State::Up || state == State::Excluded) {
-            news.push(News::Warning(format!("lost host {}: {problem}", host.name)));
+            host_events.push(HostEvent::Warning(format!(
+                "lost host {}: {problem}",
+                host.name
+            )));
         }
         (host.state, host.problem) = (state, problem);
     }
 
     /// Applies the timeouts of one host.
-    fn check(&mut self, index: usize, news: &mut Vec<News>) {
+    fn check(&mut self, index: usize, host_events: &mut Vec<HostEvent>) {
         let host = &mut self.hosts[index];
-        let silent = self.clock.now() - host.heard_at;
+        let silent = self.clock.now() - host.last_seen;
         let delay = LINK_TIMEOUT.min(RECONNECT_DELAY * (1 << host.reconnects.min(16)));
         match host.state {
-            State::Up if silent > self.silence_max => {
-                let problem = format!("no response for {}", show_duration(self.silence_max));
-                self.lose(index, State::Silent, problem, news);
+            State::Up if silent > self.heartbeat_timeout => {
+                let problem = format!(
+                    "no response for {}",
+                    format_duration(self.heartbeat_timeout)
+                );
+                self.mark_lost(index, State::Silent, problem, host_events);
             }
             // Killing srun would cancel the step. Slurm ends the step itself if the node is down.
             State::Connecting | State::Silent
-                if silent > LINK_TIMEOUT.max(self.silence_max)
+                if silent > LINK_TIMEOUT.max(self.heartbeat_timeout)
                     && self.config.shell != Shell::Slurm =>
             {
                 host.link.iter().for_each(Link::kill);
             }
             State::Closed if self.job.is_some() && host.reconnects >= RECONNECTS_MAX => {
                 let (name, problem) = (&host.name, &host.problem);
-                news.push(News::Warning(format!(
+                host_events.push(HostEvent::Warning(format!(
                     "giving up on host {name} after {RECONNECTS_MAX} attempts: {problem}"
                 )));
                 host.state = State::Excluded;
@@ -342,8 +359,11 @@ impl Remote {
     }
 
     /// Ends the run on all hosts, or only detaches if this launcher is not the owner. Stops
-    /// waiting when `is_impatient` returns `true`. Returns the hosts that did not confirm.
-    pub(in crate::run) fn end(&mut self, mut is_impatient: impl FnMut() -> bool) -> Vec<String> {
+    /// waiting when `should_abort` returns `true`. Returns the hosts that did not confirm.
+    pub(in crate::run) fn shut_down(
+        &mut self,
+        mut should_abort: impl FnMut() -> bool,
+    ) -> Vec<String> {
         let is_up = |host: &Host| host.state == State::Up;
         // A launcher that is cut off must not queue a request that later stops a healthy job.
         let is_cut_off = 2 * self.hosts.iter().filter(|it| is_up(it)).count() <= self.hosts.len();
@@ -366,27 +386,27 @@ impl Remote {
             // The job's steps live only as long as their srun processes.
             return Vec::new();
         }
-        let begun = self.clock.now();
-        while self.clock.now() - begun < STOP_TIMEOUT {
+        let started_at = self.clock.now();
+        while self.clock.now() - started_at < STOP_TIMEOUT {
             let now = self.clock.now();
             // Even a second signal waits until the requests have left. `timeout` sends two.
-            if now - begun > EXIT_TIMEOUT && is_impatient() {
+            if now - started_at > EXIT_TIMEOUT && should_abort() {
                 break;
             }
             let is_stopping = |host: &Host| {
                 let is_reachable = host.requests.is_some() || is_up(host);
-                host.is_linked && is_reachable && now - host.heard_at < self.silence_max
+                host.is_linked && is_reachable && now - host.last_seen < self.heartbeat_timeout
             };
             if !self.hosts.iter().any(is_stopping) {
                 break;
             }
             if let Ok((index, event)) = self.inbox.recv_timeout(POLL_PERIOD) {
                 let host = &mut self.hosts[index];
-                host.heard_at = now;
+                host.last_seen = now;
                 host.is_linked &= !matches!(event, LinkEvent::Closed(_));
             }
         }
-        let begun = self.clock.now();
+        let started_at = self.clock.now();
         for host in &mut self.hosts {
             if host.is_linked && is_up(host) {
                 unconfirmed.push(host.name.clone());
@@ -395,7 +415,10 @@ impl Remote {
             let Some(mut link) = host.link.take() else {
                 continue;
             };
-            while !host.is_linked && !link.has_exited() && self.clock.now() - begun < EXIT_TIMEOUT {
+            while !host.is_linked
+                && !link.has_exited()
+                && self.clock.now() - started_at < EXIT_TIMEOUT
+            {
                 std::thread::sleep(POLL_PERIOD);
             }
             link.close();

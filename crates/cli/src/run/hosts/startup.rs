@@ -25,15 +25,15 @@ use plurix::net::{Address, Credentials};
 use super::keys::JobKeys;
 use super::network::{Endpoint, choose, reach};
 use super::options::default_page_servers;
-use super::protocol::{Job, Reply, Request, Server, Survey, agent_number};
+use super::protocol::{HostInfo, Job, Reply, Request, Server, agent_number};
 use super::random;
-use super::remote::{Host, News, Remote, State};
+use super::remote::{Host, HostEvent, Remote, State};
 use crate::run::event::Event;
-use crate::run::plan::Who;
-use crate::run::probe::{Probe, leader_first};
-use crate::run::stall::Stall;
+use crate::run::kill_spec::MemberId;
+use crate::run::stall::StallDetector;
+use crate::run::status_probe::{Probe, leader_first};
 use crate::run::supervisor::Supervisor;
-use crate::units::show_duration;
+use crate::units::format_duration;
 
 /// Once most hosts have answered, a remote shell that is silent for this long is left out.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,21 +65,23 @@ pub(in crate::run) fn start(
     }
     // Each unsuccessful attempt excludes a host, so this loop ends.
     loop {
-        if let Some(contact) = startup.launch()? {
-            return Ok(contact);
+        if let Some(connection) = startup.launch()? {
+            return Ok(connection);
         }
     }
 }
 
 impl Supervisor {
     /// Shows and counts what the hosts have reported.
-    pub(in crate::run) fn host_news(&mut self, news: Vec<News>) {
-        for item in news {
+    pub(in crate::run) fn handle_host_events(&mut self, events: Vec<HostEvent>) {
+        for item in events {
             match item {
-                News::Line(who, line) => self.member_line(who, Instant::now(), line),
-                News::Died(who, cause) => self.count_death(who, Instant::now(), &cause),
-                News::Notice(text) => self.view.line(text),
-                News::Warning(text) => self.view.warning(text),
+                HostEvent::Line(member, line) => self.handle_line(member, Instant::now(), line),
+                HostEvent::Exited(member, cause) => {
+                    self.record_failure(member, Instant::now(), &cause)
+                }
+                HostEvent::Notice(text) => self.view.info(text),
+                HostEvent::Warning(text) => self.view.warning(text),
             }
         }
     }
@@ -93,8 +95,8 @@ struct Startup<'a> {
 impl Startup<'_> {
     /// Waits briefly for events, and returns the time on the remote's clock.
     fn poll(&mut self) -> anyhow::Result<Duration> {
-        let news = self.remote.poll(POLL_PERIOD)?;
-        self.run.host_news(news);
+        let events = self.remote.poll(POLL_PERIOD)?;
+        self.run.handle_host_events(events);
         if self
             .run
             .inbox
@@ -134,7 +136,7 @@ impl Startup<'_> {
             };
             let hosts = self.remote.hosts.iter();
             let awaited = hosts.filter(|it| it.state == State::Connecting);
-            let awaited = awaited.filter(|it| now - it.heard_at < timeout);
+            let awaited = awaited.filter(|it| now - it.last_seen < timeout);
             let awaited: Vec<_> = awaited.map(|it| it.name.as_str()).collect();
             if awaited.is_empty() || self.running_job(|_| false).is_some() {
                 return Ok(());
@@ -142,7 +144,7 @@ impl Startup<'_> {
             if now > REPORT_AFTER && !std::mem::replace(&mut is_reported, true) {
                 let awaited = awaited.join(", ");
                 let text = format_args!("waiting for plurix to start on {awaited}");
-                self.run.view.line(text);
+                self.run.view.info(text);
             }
         }
     }
@@ -150,11 +152,11 @@ impl Startup<'_> {
     /// A job whose page servers have a quorum, counting the hosts that `may_run` it.
     fn running_job(&self, may_run: impl Fn(&Host) -> bool) -> Option<Job> {
         let hosts = &self.remote.hosts;
-        let mut found = hosts.iter().filter_map(|host| host.found.as_deref());
+        let mut found = hosts.iter().filter_map(|host| host.running_job.as_deref());
         let job = found.find(|job| {
             job.has_quorum(|name| {
                 hosts.iter().find(|it| it.name == name).is_none_or(|host| {
-                    host.found.as_ref().is_some_and(|it| it.id == job.id) || may_run(host)
+                    host.running_job.as_ref().is_some_and(|it| it.id == job.id) || may_run(host)
                 })
             })
         });
@@ -171,7 +173,7 @@ impl Startup<'_> {
         );
         let text = format_args!("attaching to the job that is running on {hosts}");
         self.run.view.announce(text);
-        let is_same = |server: &Server| server.arguments == self.server_arguments(server.who);
+        let is_same = |server: &Server| server.arguments == self.server_arguments(server.member);
         if job.homes.len() != self.run.options.stations as usize || !job.servers.iter().all(is_same)
         {
             let text = "the running job keeps the options that it was started with";
@@ -191,8 +193,8 @@ impl Startup<'_> {
         self.up()
             .into_iter()
             .for_each(|it| self.remote.send_job(it));
-        let contact = self.await_cluster(&job, &[], |_| true)?;
-        Ok(contact.expect("no host is required"))
+        let connection = self.await_cluster(&job, &[], |_| true)?;
+        Ok(connection.expect("no host is required"))
     }
 
     /// Tries to start a new cluster on the hosts that are up. Returns `None` if one was lost.
@@ -200,27 +202,27 @@ impl Startup<'_> {
         self.exclude_lost()?;
         self.remote.is_owner = true;
         let dir = self.remote.config.dir.clone().map(OsString::from);
-        let Some(answers) = self.ask(&Request::Prepare { dir })? else {
+        let Some(answers) = self.request_all(&Request::Prepare { dir })? else {
             return Ok(None);
         };
-        let surveys = answers.into_iter().filter_map(|answer| match answer {
-            (index, Reply::Prepared(survey)) => Some((index, survey)),
+        let infos = answers.into_iter().filter_map(|answer| match answer {
+            (index, Reply::Prepared(info)) => Some((index, info)),
             _ => None,
         });
-        let mut surveys: Vec<_> = surveys.collect();
+        let mut infos: Vec<_> = infos.collect();
         // Hosts with recent replicas are the first candidates for page servers.
-        surveys.sort_by_key(|(_, survey)| Reverse(survey.replica.as_ref().map(|it| it.commit)));
+        infos.sort_by_key(|(_, info)| Reverse(info.replica.as_ref().map(|it| it.commit)));
         let up = self.up();
-        let Some(chosen) = self.choose_servers(&surveys)? else {
+        let Some(chosen) = self.choose_servers(&infos)? else {
             return Ok(None);
         };
-        let mut job = self.plan(&up, &surveys, &chosen)?;
+        let mut job = self.plan(&up, &infos, &chosen)?;
         for (host, index) in up.iter().enumerate() {
             let job = Box::new(job.clone());
             self.remote.hosts[*index].send(Request::Start { job, host });
         }
-        let contact = self.await_cluster(&job, &up, |status| is_complete(&job, status))?;
-        if contact.is_none() {
+        let connection = self.await_cluster(&job, &up, |status| is_complete(&job, status))?;
+        if connection.is_none() {
             // Starting over could silently discard the progress in a replica that failed to open.
             for seed in job.servers.iter().filter(|it| it.is_seed) {
                 let host = &self.remote.hosts[up[seed.host]];
@@ -243,8 +245,8 @@ impl Startup<'_> {
         self.await_answers()?;
         let text =
             format_args!("started {stations} stations on {hosts}; page servers on {servers}");
-        self.run.view.line(text);
-        Ok(contact)
+        self.run.view.info(text);
+        Ok(connection)
     }
 
     /// Excludes the hosts that are not up, and fails unless most hosts remain. Requiring a
@@ -282,9 +284,9 @@ impl Startup<'_> {
     }
 
     /// Sends a request to all hosts that are up. Returns their answers, or `None` if one was lost.
-    fn ask(&mut self, request: &Request) -> anyhow::Result<Option<Vec<(usize, Reply)>>> {
-        let asked = self.send_all(request);
-        self.collect(&asked)
+    fn request_all(&mut self, request: &Request) -> anyhow::Result<Option<Vec<(usize, Reply)>>> {
+        let recipients = self.send_all(request);
+        self.collect(&recipients)
     }
 
     fn send_all(&mut self, request: &Request) -> Vec<usize> {
@@ -297,14 +299,14 @@ impl Startup<'_> {
         up
     }
 
-    fn collect(&mut self, asked: &[usize]) -> anyhow::Result<Option<Vec<(usize, Reply)>>> {
+    fn collect(&mut self, recipients: &[usize]) -> anyhow::Result<Option<Vec<(usize, Reply)>>> {
         self.await_answers()?;
         let answer = |index: &usize| {
             let host = &mut self.remote.hosts[*index];
             let answer = host.answer.take().filter(|_| host.state == State::Up);
             Some((*index, answer?))
         };
-        Ok(asked.iter().map(answer).collect())
+        Ok(recipients.iter().map(answer).collect())
     }
 
     /// Waits until each host that is up has answered, and excludes those that do not.
@@ -313,7 +315,7 @@ impl Startup<'_> {
         let is_awaited = |host: &Host| host.state == State::Up && host.answer.is_none();
         while self.remote.hosts.iter().any(is_awaited) {
             if self.poll()? > deadline {
-                let timeout = show_duration(ANSWER_TIMEOUT);
+                let timeout = format_duration(ANSWER_TIMEOUT);
                 for host in self.remote.hosts.iter_mut().filter(|it| is_awaited(it)) {
                     host.exclude(format!("its agent did not answer within {timeout}"));
                 }
@@ -322,24 +324,24 @@ impl Startup<'_> {
         Ok(())
     }
 
-    /// Chooses the page servers as positions in `surveys`, each with an address that all hosts
+    /// Chooses the page servers as positions in `infos`, each with an address that all hosts
     /// reach. Returns `None` if a host was lost, or was excluded because it reaches too few.
     fn choose_servers(
         &mut self,
-        surveys: &[(usize, Survey)],
+        infos: &[(usize, HostInfo)],
     ) -> anyhow::Result<Option<Vec<(usize, IpAddr)>>> {
         let count = self.run.options.page_servers as usize;
-        let candidates = &surveys[..surveys.len().min(count + SPARE_CANDIDATES)];
+        let candidates = &infos[..infos.len().min(count + SPARE_CANDIDATES)];
         let endpoints = candidates.iter().map(|(_, it)| it.endpoint.clone());
         let endpoints: Vec<Endpoint> = endpoints.collect();
         let mut problems = Vec::new();
         for is_thorough in [false, true] {
-            let asked = self.send_all(&Request::Reach {
+            let recipients = self.send_all(&Request::Reach {
                 endpoints: endpoints.clone(),
                 is_thorough,
             });
             let own = reach(&endpoints, is_thorough)?;
-            let Some(answers) = self.collect(&asked)? else {
+            let Some(answers) = self.collect(&recipients)? else {
                 return Ok(None);
             };
             let reached = answers.iter().filter_map(|answer| match answer {
@@ -349,8 +351,8 @@ impl Startup<'_> {
             let (indices, reached): (Vec<_>, Vec<_>) = reached.unzip();
             let chosen = choose(&endpoints, &own, &reached, count);
             let describe = |candidate: usize, addresses: &[IpAddr]| {
-                let (index, survey) = &candidates[candidate];
-                let (name, port) = (&self.remote.hosts[*index].name, survey.endpoint.port);
+                let (index, info) = &candidates[candidate];
+                let (name, port) = (&self.remote.hosts[*index].name, info.endpoint.port);
                 format!("cannot connect to host {name} on TCP port {port} of {addresses:?}")
             };
             problems.clear();
@@ -375,48 +377,48 @@ impl Startup<'_> {
         Ok(None)
     }
 
-    fn server_arguments(&self, who: Who) -> Vec<OsString> {
-        let (Who::Server(number) | Who::Station(number)) = who;
+    fn server_arguments(&self, member: MemberId) -> Vec<OsString> {
+        let (MemberId::Server(number) | MemberId::Station(number)) = member;
         let options = &self.run.options;
         let mut arguments = options.passed_on.settings.clone();
-        arguments.extend(options.images.passed_on(number));
+        arguments.extend(options.images.forwarded_args(number));
         arguments.extend_from_slice(&options.passed_on.logging);
         arguments
     }
 
-    /// The job for the hosts `up`, with the page servers `chosen` from `surveys`.
+    /// The job for the hosts `up`, with the page servers `chosen` from `infos`.
     fn plan(
         &self,
         up: &[usize],
-        surveys: &[(usize, Survey)],
+        infos: &[(usize, HostInfo)],
         chosen: &[(usize, IpAddr)],
     ) -> anyhow::Result<Job> {
         let id = random();
         let position = |index: &usize| up.iter().position(|it| it == index);
-        let replica = |at: usize| surveys[at].1.replica.as_ref();
+        let replica = |at: usize| infos[at].1.replica.as_ref();
         let seed = chosen.iter().map(|(at, _)| *at).min();
         let seed = seed.and_then(|at| Some((at, replica(at)?)));
         if let Some((at, replica)) = seed {
-            let (host, name) = (&self.remote.hosts[surveys[at].0].name, &replica.name);
+            let (host, name) = (&self.remote.hosts[infos[at].0].name, &replica.name);
             let text = format_args!("resuming from the heap {name} in --dir on host {host}");
             self.run.view.announce(text);
         } else if replica(0).is_some() {
-            let host = self.names(&[surveys[0].0]).concat();
+            let host = self.names(&[infos[0].0]).concat();
             bail!("cannot resume: host {host} has the heap, but not all hosts can connect to it");
         }
         let mut servers = Vec::new();
         for (number, (at, address)) in (1..).zip(chosen) {
-            let (index, survey) = &surveys[*at];
-            let who = Who::Server(if chosen.len() == 1 { 0 } else { number });
+            let (index, info) = &infos[*at];
+            let member = MemberId::Server(if chosen.len() == 1 { 0 } else { number });
             let seed = seed.filter(|(seed, _)| seed == at);
             let fresh = format!("server-{number}-{:08x}", id as u32);
             servers.push(Server {
-                who,
+                member,
                 host: position(index).expect("only hosts that are up were surveyed"),
-                address: SocketAddr::new(*address, survey.endpoint.port),
+                address: SocketAddr::new(*address, info.endpoint.port),
                 name: seed.map_or(fresh, |(_, replica)| replica.name.clone()),
                 is_seed: seed.is_some(),
-                arguments: self.server_arguments(who),
+                arguments: self.server_arguments(member),
             });
         }
         let options = &self.run.options;
@@ -424,7 +426,7 @@ impl Startup<'_> {
         let cache = options.station_cache_bytes;
         let cache = cache.map(|bytes| format!("--cache-bytes={bytes}").into());
         let logging = options.passed_on.logging.iter().cloned();
-        let addresses = surveys.iter().flat_map(|(_, it)| &it.endpoint.addresses);
+        let addresses = infos.iter().flat_map(|(_, it)| &it.endpoint.addresses);
         let addresses: BTreeSet<_> = addresses.map(ToString::to_string).collect();
         Ok(Job {
             id,
@@ -451,9 +453,12 @@ impl Startup<'_> {
         let (sender, statuses) = channel();
         Probe::spawn(job.address(), credentials.clone(), STATUS_PERIOD, sender)?;
         let is_copying = !job.is_committed && job.servers.iter().any(|it| it.is_seed);
-        let (mut stall, begun) = (Stall::new(job.homes.len() as u32), self.remote.clock.now());
+        let (mut stall, started_at) = (
+            StallDetector::new(job.homes.len() as u32),
+            self.remote.clock.now(),
+        );
         loop {
-            let waited = self.poll()? - begun;
+            let waited = self.poll()? - started_at;
             let hosts = &self.remote.hosts;
             if required.iter().any(|it| hosts[*it].state != State::Up) {
                 return Ok(None);
@@ -463,8 +468,8 @@ impl Startup<'_> {
                     Event::Probe { status, .. } if is_ready(&status) => {
                         return Ok(Some((leader_first(job.address(), &status), credentials)));
                     }
-                    Event::Probe { status, .. } => stall.saw_status(waited, *status),
-                    Event::ProbeFailed(error) => stall.saw_error(error),
+                    Event::Probe { status, .. } => stall.on_status(waited, *status),
+                    Event::ProbeFailed(error) => stall.on_error(error),
                     _ => {}
                 }
             }
@@ -478,7 +483,7 @@ impl Startup<'_> {
                     .warning(format_args!("the cluster is not ready: {reason}"));
             }
             if waited > FORM_TIMEOUT && !is_copying {
-                let timeout = show_duration(FORM_TIMEOUT);
+                let timeout = format_duration(FORM_TIMEOUT);
                 bail!("the cluster was not ready after {timeout}: {reason}");
             }
         }

@@ -5,18 +5,18 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use plurix_protocol::station::{Install, Pages, Station};
-use plurix_wire::message::PageLines;
+use plurix_protocol::station::{InstallPages, PageMemory, Station};
+use plurix_wire::message::PageCacheLines;
 use plurix_wire::{
-    LineMask, PAGE_BYTES, PageBytes, PageNumber, Section, WriteSet, WriteSetBuilder,
+    CacheLineMask, PAGE_BYTES, PageBytes, PageNumber, Section, WriteSet, WriteSetBuilder,
 };
 use rustc_hash::FxHashMap;
 
-use crate::speed::stored::Stored;
+use crate::speed::dirty_bytes::DirtyBytes;
 
 /// See the module's text.
 pub(super) struct Client {
-    pub(super) machine: Station,
+    pub(super) station: Station,
     pub(super) memory: Memory,
 }
 
@@ -24,18 +24,18 @@ pub(super) struct Client {
 #[derive(Default)]
 pub(super) struct Memory {
     /// The first page of the desk.
-    desk: PageNumber,
+    progress_table: PageNumber,
     present: RefCell<FxHashMap<PageNumber, Option<Box<PageBytes>>>>,
-    read: BTreeMap<PageNumber, LineMask>,
-    written: BTreeMap<PageNumber, Stored>,
+    read: BTreeMap<PageNumber, CacheLineMask>,
+    written: BTreeMap<PageNumber, DirtyBytes>,
     /// What it has written to the desk, by page and place.
     words: BTreeMap<(PageNumber, usize), u64>,
 }
 
 impl Memory {
-    pub(super) fn new(desk: PageNumber) -> Self {
+    pub(super) fn new(progress_table: PageNumber) -> Self {
         Self {
-            desk,
+            progress_table,
             ..Self::default()
         }
     }
@@ -45,9 +45,9 @@ impl Memory {
     }
 
     /// The transaction is lent bytes of a page that is here.
-    pub(super) fn touch(&mut self, page: PageNumber, bytes: Range<usize>, writes: bool) {
-        self.read.entry(page).or_default().0 |= LineMask::covering(bytes.start, bytes.len()).0;
-        if writes {
+    pub(super) fn record_access(&mut self, page: PageNumber, bytes: Range<usize>, is_write: bool) {
+        self.read.entry(page).or_default().0 |= CacheLineMask::covering(bytes.start, bytes.len()).0;
+        if is_write {
             self.written.entry(page).or_default().add(bytes);
         }
     }
@@ -57,42 +57,42 @@ impl Memory {
     }
 
     /// A word of the desk that was touched.
-    pub(super) fn word(&self, page: PageNumber, at: usize) -> u64 {
+    pub(super) fn word(&self, page: PageNumber, offset: usize) -> u64 {
         let present = self.present.borrow();
         let bytes = present[&page]
             .as_ref()
-            .and_then(|it| it[at..].first_chunk());
+            .and_then(|it| it[offset..].first_chunk());
         u64::from_le_bytes(*bytes.expect("the desk has bytes"))
     }
 
     /// Writes a word of the desk that was touched.
-    pub(super) fn set_word(&mut self, page: PageNumber, at: usize, value: u64) {
-        self.words.insert((page, at), value);
+    pub(super) fn set_word(&mut self, page: PageNumber, offset: usize, value: u64) {
+        self.words.insert((page, offset), value);
     }
 
-    pub(super) fn reads(&self) -> Vec<PageLines> {
+    pub(super) fn reads(&self) -> Vec<PageCacheLines> {
         let read = self.read.iter();
-        read.map(|(page, lines)| PageLines::new(*page, *lines))
+        read.map(|(page, lines)| PageCacheLines::new(*page, *lines))
             .collect()
     }
 
     pub(super) fn writes(&self) -> WriteSet {
         let mut writes = WriteSetBuilder::new();
-        for (page, stored) in &self.written {
-            for run in stored.runs() {
-                writes.push(*page, run.start, &[1; PAGE_BYTES][run]);
+        for (page, dirty) in &self.written {
+            for range in dirty.ranges() {
+                writes.push(*page, range.start, &[1; PAGE_BYTES][range]);
             }
         }
-        for ((page, at), value) in &self.words {
-            writes.push(*page, *at, &value.to_le_bytes());
+        for ((page, offset), value) in &self.words {
+            writes.push(*page, *offset, &value.to_le_bytes());
         }
         writes.finish()
     }
 }
 
-impl Install for Memory {
+impl InstallPages for Memory {
     fn install(&self, page: PageNumber, bytes: &PageBytes) {
-        let bytes = (page >= self.desk).then(|| Box::new(*bytes));
+        let bytes = (page >= self.progress_table).then(|| Box::new(*bytes));
         self.present.borrow_mut().insert(page, bytes);
     }
 
@@ -101,7 +101,7 @@ impl Install for Memory {
     }
 }
 
-impl Pages for Memory {
+impl PageMemory for Memory {
     fn apply(&mut self, section: &Section<'_>) {
         if let Some(Some(bytes)) = self.present.get_mut().get_mut(&section.page()) {
             section.apply(bytes);
@@ -113,9 +113,9 @@ impl Pages for Memory {
     }
 
     fn finish(&mut self) {
-        for ((page, at), value) in &self.words {
+        for ((page, offset), value) in &self.words {
             if let Some(Some(bytes)) = self.present.get_mut().get_mut(page) {
-                bytes[*at..][..8].copy_from_slice(&value.to_le_bytes());
+                bytes[*offset..][..8].copy_from_slice(&value.to_le_bytes());
             }
         }
         self.rollback();

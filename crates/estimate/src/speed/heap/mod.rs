@@ -9,20 +9,20 @@ use std::cell::{Cell, RefCell, RefMut};
 use plurix_protocol::leader::{self, Command, Leader};
 use plurix_protocol::station::{self, Station};
 use plurix_protocol::{ConnectionId, Span, Time};
-use plurix_wire::message::{Item, ToLeader, ToStation};
+use plurix_wire::message::{StreamItem, ToLeader, ToStation};
 use plurix_wire::{Coherence, Durability, PAGE_BYTES, PageNumber, Term};
 
-use super::network::{Life, Machines, Wires, play, refused};
-use super::{Figures, Network};
+use super::network::{Machines, SimNetwork, WorkerFuture, protocol_error, run_to_completion};
+use super::{Counters, Network};
 use crate::Error;
 use crate::script::Script;
 use client::{Client, Memory};
-use worker::{Session, Worker, desk_bytes};
+use worker::{Session, Worker, progress_table_bytes};
 
 /// Nobody dies, so nobody needs heartbeats.
 const FOREVER: Span = Span::from_millis(1 << 31);
 /// The log is never full.
-const ROOM: u64 = 1 << 40;
+const LOG_SPACE: u64 = 1 << 40;
 
 enum Message {
     ToLeader(ConnectionId, ToLeader),
@@ -30,16 +30,16 @@ enum Message {
 }
 
 struct Heap {
-    wires: Wires<Message>,
+    network: SimNetwork<Message>,
     leader: RefCell<Leader>,
     /// By connection: those of each worker side by side.
     clients: Vec<RefCell<Client>>,
     /// The first page behind the program's memory.
-    desk: PageNumber,
+    progress_table: PageNumber,
     /// Pages that the leader has sent.
     pages: Cell<u64>,
     /// Attempts that were in vain.
-    again: Cell<u64>,
+    retries: Cell<u64>,
     random: Cell<u64>,
 }
 
@@ -48,50 +48,53 @@ pub(super) fn run(
     scripts: Vec<Script<'_>>,
     pages: u32,
     coherence: Coherence,
-    network: Network,
-    told: &dyn Fn(),
-) -> Result<Figures, Error> {
-    let (workers, desk) = (scripts.len(), PageNumber(pages));
-    let heap_bytes = desk.offset() + desk_bytes(workers).next_multiple_of(PAGE_BYTES as u64);
+    parameters: Network,
+    on_phase_end: &dyn Fn(),
+) -> Result<Counters, Error> {
+    let (workers, progress_table) = (scripts.len(), PageNumber(pages));
+    let heap_bytes =
+        progress_table.offset() + progress_table_bytes(workers).next_multiple_of(PAGE_BYTES as u64);
     let mut leader = Leader::new(leader::Settings {
         coherence,
         stations_max: 2 * workers as u32,
-        silence_max: FOREVER,
-        heartbeat: FOREVER,
+        failure_timeout: FOREVER,
+        heartbeat_interval: FOREVER,
         ..leader::Settings::new(heap_bytes, Durability::Memory)
     });
     leader.start(Time(0), Term(1), None);
-    leader.handle(Time(0), leader::Event::Room(ROOM));
+    leader.handle(Time(0), leader::Event::LogSpace(LOG_SPACE));
     let client = |_| {
-        let mut machine = Station::new(station::Settings {
-            heartbeat: FOREVER,
-            silence_max: FOREVER,
+        let mut station = Station::new(station::Settings {
+            heartbeat_interval: FOREVER,
+            leader_timeout: FOREVER,
             ..station::Settings::default()
         });
-        machine.connected(Time(0));
-        let memory = Memory::new(desk);
-        RefCell::new(Client { machine, memory })
+        station.connected(Time(0));
+        let memory = Memory::new(progress_table);
+        RefCell::new(Client { station, memory })
     };
     let heap = &Heap {
-        wires: Wires::new(workers + 1, network),
+        network: SimNetwork::new(workers + 1, parameters),
         leader: RefCell::new(leader),
         clients: (0..2 * workers).map(client).collect(),
-        desk,
+        progress_table,
         pages: Cell::new(0),
-        again: Cell::new(0),
+        retries: Cell::new(0),
         random: Cell::new(1),
     };
     // All join before the clock starts, as a real team is complete before its first phase.
     (0..workers).try_for_each(|worker| heap.flush(worker))?;
-    play(heap, Vec::new())?;
-    heap.wires.messages.set(0);
-    heap.wires.bytes.set(0);
-    let live = |(index, script)| Box::pin(Worker { heap, index }.work(script, told)) as Life<'_>;
-    let took = play(heap, scripts.into_iter().enumerate().map(live).collect())?;
-    Ok(Figures {
+    run_to_completion(heap, Vec::new())?;
+    heap.network.messages.set(0);
+    heap.network.bytes.set(0);
+    let spawn = |(index, script)| {
+        Box::pin(Worker { heap, index }.run(script, on_phase_end)) as WorkerFuture<'_>
+    };
+    let elapsed = run_to_completion(heap, scripts.into_iter().enumerate().map(spawn).collect())?;
+    Ok(Counters {
         pages: heap.pages.get(),
-        again: heap.again.get(),
-        ..Figures::of(took, &heap.wires)
+        retries: heap.retries.get(),
+        ..Counters::new(elapsed, &heap.network)
     })
 }
 
@@ -106,61 +109,70 @@ impl Heap {
     }
 
     /// The same numbers in each run: Knuth's linear congruential generator of MMIX.
-    fn random_below(&self, most: u64) -> u64 {
+    fn random_below(&self, limit: u64) -> u64 {
         let next = |it: u64| {
             it.wrapping_mul(6_364_136_223_846_793_005)
                 .wrapping_add(1_442_695_040_888_963_407)
         };
         self.random.update(next);
-        ((u128::from(self.random.get()) * u128::from(most)) >> 64) as u64
+        ((u128::from(self.random.get()) * u128::from(limit)) >> 64) as u64
     }
 
-    fn answer(&self, connection: ConnectionId, message: ToStation) -> Result<(), Error> {
+    fn send_to_station(&self, connection: ConnectionId, message: ToStation) -> Result<(), Error> {
         if let ToStation::Batch(batch) = &message {
-            let pages = batch.items.iter().filter(|it| matches!(it, Item::Page(_)));
+            let pages = batch
+                .items
+                .iter()
+                .filter(|it| matches!(it, StreamItem::Page(_)));
             self.pages.set(self.pages.get() + pages.count() as u64);
         }
-        let bytes = self.wires.length(&message);
-        let bytes = bytes.ok_or_else(|| refused("a batch is too long"))?;
+        let bytes = self.network.frame_len(&message);
+        let bytes = bytes.ok_or_else(|| protocol_error("a batch is too long"))?;
         let (to, message) = (
             connection.0 as usize / 2,
             Message::ToStation(connection, message),
         );
-        self.wires.send(self.workers(), to, message, bytes);
+        self.network.send(self.workers(), to, message, bytes);
         Ok(())
     }
 
     /// A turn of the leader: once all has left that it had said, it takes all batches that are due, as the real one does.
     fn flush_leader(&self) -> Result<(), Error> {
-        let (wires, here, now) = (&self.wires, self.workers(), self.wires.time());
+        let (network, leader_machine, now) = (&self.network, self.workers(), self.network.time());
         let mut leader = self.leader.borrow_mut();
         if leader.next_timeout() <= now {
             leader.handle(now, leader::Event::Tick);
         }
-        let is_free = wires.free(here) <= wires.now();
+        let is_link_idle = network.send_idle_at(leader_machine) <= network.now();
         loop {
             while let Some(command) = leader.poll() {
                 match command {
-                    Command::Append(_) => leader.handle(now, leader::Event::Room(ROOM)),
-                    Command::Send(connection, message) => self.answer(connection, message)?,
+                    Command::Append(_) => leader.handle(now, leader::Event::LogSpace(LOG_SPACE)),
+                    Command::Send(connection, message) => {
+                        self.send_to_station(connection, message)?
+                    }
                     // Where bytes stay with stations, it wants one of the empty heap to go back to.
-                    Command::BeginCheckpoint { .. } if leader.number().0 == 0 => {
+                    Command::BeginCheckpoint { .. } if leader.last_commit().0 == 0 => {
                         leader.collect(now, usize::MAX);
                         leader.handle(now, leader::Event::Checkpointed);
                     }
-                    other => return Err(refused(format_args!("the page server says {other:?}"))),
+                    other => {
+                        return Err(protocol_error(format_args!(
+                            "the page server says {other:?}"
+                        )));
+                    }
                 }
             }
-            if !is_free {
-                wires.wake(here, wires.free(here));
+            if !is_link_idle {
+                network.wake(leader_machine, network.send_idle_at(leader_machine));
                 return Ok(());
             }
             let Some(connection) = leader.flushable(now) else {
-                wires.wake_for(here, leader.next_timeout());
+                network.wake_at_timeout(leader_machine, leader.next_timeout());
                 return Ok(());
             };
             if let Some(batch) = leader.batch(now, connection) {
-                self.answer(connection, batch)?;
+                self.send_to_station(connection, batch)?;
             }
         }
     }
@@ -169,12 +181,12 @@ impl Heap {
 impl Machines for Heap {
     type Message = Message;
 
-    fn wires(&self) -> &Wires<Message> {
-        &self.wires
+    fn network(&self) -> &SimNetwork<Message> {
+        &self.network
     }
 
-    fn hear(&self, _: usize, _: usize, message: Message) -> Result<(), Error> {
-        let now = self.wires.time();
+    fn deliver(&self, _: usize, _: usize, message: Message) -> Result<(), Error> {
+        let now = self.network.time();
         match message {
             Message::ToLeader(connection, message) => {
                 let event = leader::Event::Message(connection, message);
@@ -183,7 +195,7 @@ impl Machines for Heap {
             }
             Message::ToStation(connection, message) => {
                 let mut client = self.clients[connection.0 as usize].borrow_mut();
-                client.machine.handle(now, message).map_err(refused)
+                client.station.handle(now, message).map_err(protocol_error)
             }
         }
     }
@@ -194,13 +206,13 @@ impl Machines for Heap {
         }
         for connection in 2 * machine..2 * machine + 2 {
             let mut client = self.clients[connection].borrow_mut();
-            while let Some(message) = client.machine.poll() {
-                let bytes = self.wires.length(message);
+            while let Some(message) = client.station.poll() {
+                let bytes = self.network.frame_len(message);
                 let bytes = bytes.ok_or(Error::NotTransactional(
                     "a phase changes more than one commit can hold",
                 ))?;
                 let message = Message::ToLeader(ConnectionId(connection as u64), message.clone());
-                self.wires.send(machine, self.workers(), message, bytes);
+                self.network.send(machine, self.workers(), message, bytes);
             }
         }
         Ok(())

@@ -9,34 +9,34 @@ use std::cell::RefMut;
 use plurix::team::Event;
 use plurix_protocol::Span;
 use plurix_protocol::station::{Miss, Outcome};
-use plurix_wire::LINE_BYTES;
-use plurix_wire::message::CommitRefusal;
+use plurix_wire::CACHE_LINE_BYTES;
+use plurix_wire::message::CommitRejection;
 
 use super::Heap;
 use super::client::Client;
 use crate::Error;
 use crate::script::{Access, Action, MICROSECOND, Script};
-use crate::speed::network::{refused, until};
-use crate::speed::place;
+use crate::speed::network::{protocol_error, wait_until};
+use crate::speed::page_and_range;
 
 /// Lines for flags, and as many for counters; those of higher numbers share them.
-const SHARED_LINES: u64 = 1 << 16;
+const SYNC_CACHE_LINES: u64 = 1 << 16;
 /// As the library: after so many conflicts a transaction asks for the token, and before that it pauses for up to so long, doubled
 /// each time.
 const FAIR_AFTER: u32 = 8;
 const BACKOFF: u64 = 10 * MICROSECOND;
 
 /// How long the desk of so many workers is.
-pub(super) fn desk_bytes(workers: usize) -> u64 {
-    (3 * workers as u64 + 2 * SHARED_LINES) * LINE_BYTES as u64
+pub(super) fn progress_table_bytes(workers: usize) -> u64 {
+    (3 * workers as u64 + 2 * SYNC_CACHE_LINES) * CACHE_LINE_BYTES as u64
 }
 
 /// A word of the desk.
 #[derive(Debug, Clone, Copy)]
 enum Word {
     Phases(usize),
-    Meetings(usize),
-    Steps(usize),
+    Barriers(usize),
+    AtomicSections(usize),
     Flag(u32),
     Counter(u32),
 }
@@ -45,17 +45,17 @@ enum Word {
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Session {
     Phase,
-    Aside,
+    Side,
 }
 
 /// Why an attempt has ended early.
-enum Stop {
+enum Abort {
     /// The page server no longer has its snapshot.
-    Again,
+    Retry,
     Failed(Error),
 }
 
-impl From<Error> for Stop {
+impl From<Error> for Abort {
     fn from(error: Error) -> Self {
         Self::Failed(error)
     }
@@ -71,22 +71,26 @@ pub(super) struct Worker<'h> {
 #[derive(Debug, Default)]
 struct Progress {
     phases: u64,
-    meetings: u64,
+    barriers: u64,
     /// What it has done with others in this phase.
-    asides: usize,
+    sync_events: usize,
 }
 
 impl Worker<'_> {
-    pub(super) async fn work(self, mut script: Script<'_>, told: &dyn Fn()) -> Result<(), Error> {
+    pub(super) async fn run(
+        self,
+        mut script: Script<'_>,
+        on_phase_end: &dyn Fn(),
+    ) -> Result<(), Error> {
         let mut progress = Progress::default();
-        while !script.is_over() {
+        while !script.is_finished() {
             let phase = async || self.phase(script.clone(), &mut progress).await;
             script = self.transaction(Session::Phase, phase).await?;
-            (progress.phases, progress.asides) = (progress.phases + 1, 0);
+            (progress.phases, progress.sync_events) = (progress.phases + 1, 0);
             self.wait_for_all(Session::Phase, Word::Phases, progress.phases)
                 .await?;
             if self.index == 0 {
-                told();
+                on_phase_end();
             }
         }
         Ok(())
@@ -97,8 +101,8 @@ impl Worker<'_> {
         &self,
         mut script: Script<'s>,
         progress: &mut Progress,
-    ) -> Result<Script<'s>, Stop> {
-        let mut asides = 0;
+    ) -> Result<Script<'s>, Abort> {
+        let mut sync_events = 0;
         while let Some(action) = script.next() {
             let event = match action {
                 Action::Other(Event::EndPhase) => break,
@@ -108,17 +112,17 @@ impl Worker<'_> {
                     continue;
                 }
             };
-            let is_count = matches!(event, Event::Count(..) | Event::Race(_));
+            let is_count = matches!(event, Event::FetchAdd(..) | Event::RacyAccess(_));
             if !is_count && self.client(Session::Phase).memory.has_written() {
                 return Err(Error::NotTransactional(
                     "a worker meets others in a phase after it has written",
                 )
                 .into());
             }
-            asides += 1;
-            if asides > progress.asides {
-                self.aside(event, script.clone(), progress).await?;
-                progress.asides = asides;
+            sync_events += 1;
+            if sync_events > progress.sync_events {
+                self.run_sync_event(event, script.clone(), progress).await?;
+                progress.sync_events = sync_events;
             }
             if let Event::Lock(lock) = event {
                 script.find(|action| *action == Action::Other(Event::Unlock(lock)));
@@ -134,66 +138,72 @@ impl Worker<'_> {
     }
 
     /// Does something with others; `script` has what follows.
-    async fn aside(
+    async fn run_sync_event(
         &self,
         event: Event,
         script: Script<'_>,
         progress: &mut Progress,
     ) -> Result<(), Error> {
-        const ASIDE: Session = Session::Aside;
+        const SIDE: Session = Session::Side;
         match event {
-            Event::Meet => {
-                progress.meetings += 1;
-                let meetings = progress.meetings;
-                let bring = async || self.set(ASIDE, Word::Meetings(self.index), meetings).await;
-                self.transaction(ASIDE, bring).await?;
-                self.wait_for_all(ASIDE, Word::Meetings, meetings).await
+            Event::Barrier => {
+                progress.barriers += 1;
+                let barriers = progress.barriers;
+                let arrive = async || self.set(SIDE, Word::Barriers(self.index), barriers).await;
+                self.transaction(SIDE, arrive).await?;
+                self.wait_for_all(SIDE, Word::Barriers, barriers).await
             }
-            Event::Await(flag, least) => self.wait_for(ASIDE, Word::Flag(flag), least).await,
-            Event::Raise(flag, value) => {
-                let raise = async || {
-                    let now = self.get(ASIDE, Word::Flag(flag)).await?;
-                    self.set(ASIDE, Word::Flag(flag), value.max(now)).await
+            Event::WaitFlag(flag, min_value) => {
+                self.wait_for(SIDE, Word::Flag(flag), min_value).await
+            }
+            Event::SetFlag(flag, value) => {
+                let set_flag = async || {
+                    let current = self.get(SIDE, Word::Flag(flag)).await?;
+                    self.set(SIDE, Word::Flag(flag), value.max(current)).await
                 };
-                self.transaction(ASIDE, raise).await
+                self.transaction(SIDE, set_flag).await
             }
             _ => {
-                self.transaction(ASIDE, async || self.step(event, script.clone()).await)
-                    .await
+                self.transaction(SIDE, async || {
+                    self.atomic_section(event, script.clone()).await
+                })
+                .await
             }
         }
     }
 
     /// One attempt of what is done under a lock, or of an addition to a counter.
-    async fn step(&self, event: Event, script: Script<'_>) -> Result<(), Stop> {
+    async fn atomic_section(&self, event: Event, script: Script<'_>) -> Result<(), Abort> {
         match event {
             Event::Lock(lock) => {
                 for action in script.take_while(|it| *it != Action::Other(Event::Unlock(lock))) {
-                    self.compute(Session::Aside, action).await?;
+                    self.compute(Session::Side, action).await?;
                 }
             }
-            other => self.compute(Session::Aside, Action::Other(other)).await?,
+            other => self.compute(Session::Side, Action::Other(other)).await?,
         }
-        self.add(Word::Steps(self.index)).await
+        self.increment(Word::AtomicSections(self.index)).await
     }
 
     /// Does what needs nothing but the running transaction.
-    async fn compute(&self, session: Session, action: Action) -> Result<(), Stop> {
+    async fn compute(&self, session: Session, action: Action) -> Result<(), Abort> {
         let work = match action {
-            Action::Touch(access, work) => self.touch(session, &access).await.map(|()| work)?,
+            Action::Access(access, work) => self.touch(session, &access).await.map(|()| work)?,
             Action::Work(work) => work,
-            Action::Other(Event::Count(counter, _)) => {
-                return self.add(Word::Counter(counter)).await;
+            Action::Other(Event::FetchAdd(counter, _)) => {
+                return self.increment(Word::Counter(counter)).await;
             }
             // Where workers cannot race, a counter of the team is the same to the others.
-            Action::Other(Event::Race(at)) => return self.add(Word::Counter(at as u32 / 8)).await,
+            Action::Other(Event::RacyAccess(at)) => {
+                return self.increment(Word::Counter(at as u32 / 8)).await;
+            }
             Action::Other(_) => {
                 return Err(
                     Error::NotTransactional("a worker meets others while it has a lock").into(),
                 );
             }
         };
-        self.heap.wires.sleep(self.index, work).await;
+        self.heap.network.sleep(self.index, work).await;
         Ok(())
     }
 
@@ -201,35 +211,35 @@ impl Worker<'_> {
         &self,
         session: Session,
         word: fn(usize) -> Word,
-        least: u64,
+        min_value: u64,
     ) -> Result<(), Error> {
         for worker in 0..self.heap.workers() {
-            self.wait_for(session, word(worker), least).await?;
+            self.wait_for(session, word(worker), min_value).await?;
         }
         Ok(())
     }
 
-    /// Waits until a word is `least` or higher.
-    async fn wait_for(&self, session: Session, word: Word, least: u64) -> Result<(), Error> {
+    /// Waits until a word is `min_value` or higher.
+    async fn wait_for(&self, session: Session, word: Word, min_value: u64) -> Result<(), Error> {
         loop {
             self.begin(session)?;
             let is_lower = match self.get(session, word).await {
-                Ok(found) if found >= least => {
+                Ok(found) if found >= min_value => {
                     self.abort(session);
                     return Ok(());
                 }
                 Ok(_) => true,
-                Err(Stop::Again) => false,
-                Err(Stop::Failed(error)) => return Err(error),
+                Err(Abort::Retry) => false,
+                Err(Abort::Failed(error)) => return Err(error),
             };
             if !is_lower {
                 self.abort(session);
                 continue;
             }
-            self.with(session, |Client { machine, memory }| {
-                machine.abort_until_change(&memory.reads(), memory)
+            self.with(session, |Client { station, memory }| {
+                station.abort_until_change(&memory.reads(), memory)
             });
-            until(|| self.client(session).machine.has_changed().then_some(())).await;
+            wait_until(|| self.client(session).station.has_watch_fired().then_some(())).await;
         }
     }
 }
@@ -240,50 +250,52 @@ impl Worker<'_> {
         self.heap.client(self.index, session)
     }
 
-    fn with<R>(&self, session: Session, act: impl FnOnce(&mut Client) -> R) -> R {
-        act(&mut self.client(session))
+    fn with<R>(&self, session: Session, f: impl FnOnce(&mut Client) -> R) -> R {
+        f(&mut self.client(session))
     }
 
     fn begin(&self, session: Session) -> Result<(), Error> {
-        let begun = self.with(session, |it| it.machine.begin(&mut it.memory));
-        begun
+        let snapshot = self.with(session, |it| it.station.begin(&mut it.memory));
+        snapshot
             .map(drop)
-            .ok_or_else(|| refused("a station has lost its session"))
+            .ok_or_else(|| protocol_error("a station has lost its session"))
     }
 
     fn abort(&self, session: Session) {
-        self.with(session, |it| it.machine.abort(&mut it.memory));
+        self.with(session, |it| it.station.abort(&mut it.memory));
     }
 
     /// Runs attempts until one commits.
     async fn transaction<R>(
         &self,
         session: Session,
-        mut attempt: impl AsyncFnMut() -> Result<R, Stop>,
+        mut attempt: impl AsyncFnMut() -> Result<R, Abort>,
     ) -> Result<R, Error> {
-        let wires = &self.heap.wires;
-        let mut took = Span(0);
+        let network = &self.heap.network;
+        let mut last_duration = Span(0);
         for conflicts in 0.. {
             if conflicts >= FAIR_AFTER {
-                self.client(session).machine.ask_token(took);
-                until(|| self.client(session).machine.has_token().then_some(())).await;
+                self.client(session).station.request_token(last_duration);
+                wait_until(|| self.client(session).station.has_token().then_some(())).await;
             } else if conflicts >= 2 {
-                let most = BACKOFF << (conflicts - 2);
-                wires.sleep(self.index, self.heap.random_below(most)).await;
+                let max_delay = BACKOFF << (conflicts - 2);
+                network
+                    .sleep(self.index, self.heap.random_below(max_delay))
+                    .await;
             }
-            let began = wires.time();
+            let started = network.time();
             self.begin(session)?;
             match attempt().await {
                 Ok(result) if self.commit(session).await? => return Ok(result),
                 Ok(_) => {}
-                Err(Stop::Again) => {
+                Err(Abort::Retry) => {
                     self.abort(session);
-                    self.client(session).machine.return_token();
+                    self.client(session).station.return_token();
                 }
-                Err(Stop::Failed(error)) => return Err(error),
+                Err(Abort::Failed(error)) => return Err(error),
             }
-            took = wires.time().since(began);
-            self.heap.again.update(|again| again + 1);
+            last_duration = network.time().since(started);
+            self.heap.retries.update(|retries| retries + 1);
         }
         unreachable!("there is always a next attempt")
     }
@@ -291,30 +303,37 @@ impl Worker<'_> {
     /// Returns whether the transaction has happened.
     async fn commit(&self, session: Session) -> Result<bool, Error> {
         self.with(session, |it| {
-            it.machine.commit(it.memory.reads(), it.memory.writes())
+            it.station.commit(it.memory.reads(), it.memory.writes())
         });
-        until(|| self.client(session).machine.is_answered().then_some(())).await;
-        match self.with(session, |it| it.machine.settle(&mut it.memory)) {
+        wait_until(|| {
+            self.client(session)
+                .station
+                .has_commit_result()
+                .then_some(())
+        })
+        .await;
+        match self.with(session, |it| it.station.finish_commit(&mut it.memory)) {
             Outcome::Committed(_) => Ok(true),
-            Outcome::Refused(CommitRefusal::Conflict(_)) => Ok(false),
-            other => Err(refused(format_args!("a commit ends as {other:?}"))),
+            Outcome::Rejected(CommitRejection::Conflict(_)) => Ok(false),
+            other => Err(protocol_error(format_args!("a commit ends as {other:?}"))),
         }
     }
 
-    async fn touch(&self, session: Session, access: &Access) -> Result<(), Stop> {
-        let (page, bytes) = place(access);
+    async fn touch(&self, session: Session, access: &Access) -> Result<(), Abort> {
+        let (page, bytes) = page_and_range(access);
         while !self.client(session).memory.has(page) {
-            match self.with(session, |it| it.machine.miss(page, &it.memory)) {
+            match self.with(session, |it| it.station.miss(page, &it.memory)) {
                 Miss::Installed => {}
                 Miss::Pending => {
-                    until(|| self.client(session).machine.has_arrived(page).then_some(())).await
+                    wait_until(|| self.client(session).station.has_arrived(page).then_some(()))
+                        .await
                 }
-                Miss::SnapshotTooOld | Miss::Lost => return Err(Stop::Again),
+                Miss::SnapshotTooOld | Miss::SessionLost => return Err(Abort::Retry),
             }
         }
         self.client(session)
             .memory
-            .touch(page, bytes, access.writes);
+            .record_access(page, bytes, access.is_write);
         Ok(())
     }
 
@@ -323,26 +342,29 @@ impl Worker<'_> {
         let workers = self.heap.workers() as u64;
         let line = match word {
             Word::Phases(worker) => worker as u64,
-            Word::Meetings(worker) => workers + worker as u64,
-            Word::Steps(worker) => 2 * workers + worker as u64,
-            Word::Flag(flag) => 3 * workers + u64::from(flag) % SHARED_LINES,
+            Word::Barriers(worker) => workers + worker as u64,
+            Word::AtomicSections(worker) => 2 * workers + worker as u64,
+            Word::Flag(flag) => 3 * workers + u64::from(flag) % SYNC_CACHE_LINES,
             Word::Counter(counter) => {
-                3 * workers + SHARED_LINES + u64::from(counter) % SHARED_LINES
+                3 * workers + SYNC_CACHE_LINES + u64::from(counter) % SYNC_CACHE_LINES
             }
         };
-        Access::word(self.heap.desk.offset() + line * LINE_BYTES as u64, false)
+        Access::word(
+            self.heap.progress_table.offset() + line * CACHE_LINE_BYTES as u64,
+            false,
+        )
     }
 
-    async fn get(&self, session: Session, word: Word) -> Result<u64, Stop> {
+    async fn get(&self, session: Session, word: Word) -> Result<u64, Abort> {
         let access = self.locate(word);
         self.touch(session, &access).await?;
-        let (page, bytes) = place(&access);
+        let (page, bytes) = page_and_range(&access);
         Ok(self.client(session).memory.word(page, bytes.start))
     }
 
-    async fn set(&self, session: Session, word: Word, value: u64) -> Result<(), Stop> {
+    async fn set(&self, session: Session, word: Word, value: u64) -> Result<(), Abort> {
         self.get(session, word).await?;
-        let (page, bytes) = place(&self.locate(word));
+        let (page, bytes) = page_and_range(&self.locate(word));
         self.client(session)
             .memory
             .set_word(page, bytes.start, value);
@@ -350,8 +372,8 @@ impl Worker<'_> {
     }
 
     /// Counts one more in a step.
-    async fn add(&self, word: Word) -> Result<(), Stop> {
-        let before = self.get(Session::Aside, word).await?;
-        self.set(Session::Aside, word, before + 1).await
+    async fn increment(&self, word: Word) -> Result<(), Abort> {
+        let before = self.get(Session::Side, word).await?;
+        self.set(Session::Side, word, before + 1).await
     }
 }

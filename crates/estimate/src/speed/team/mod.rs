@@ -1,55 +1,57 @@
 //! A team on weak or sequential pages: a real [`Peer`] for each worker, on memory without bytes. Behind the stations stands one
 //! more machine, which takes the parts of recovery lines as fast as its link lets them in.
 
-mod outline;
+mod view;
 
 use std::cell::{Cell, RefCell, RefMut};
 
 use plurix::team::Event;
 use plurix_protocol::team::{
-    self, Access, Boundary, Command, Consistency, Peer, Placement, Region, Settings,
+    self, Access, BarrierKind, Command, Consistency, Peer, Placement, Region, Settings,
 };
-use plurix_wire::message::PageRun;
+use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::ToPeer;
-use plurix_wire::message::recovery_line::{Basis, Cut};
+use plurix_wire::message::team_checkpoint::{CheckpointBarrier, CheckpointBase};
 use plurix_wire::{CommitNumber, PageNumber, Rank, SyncId};
 
-use super::network::{Life, Machines, Wires, play, refused, until};
-use super::{Cluster, Figures, Lines, SECOND, place};
+use super::network::{
+    Machines, SimNetwork, WorkerFuture, protocol_error, run_to_completion, wait_until,
+};
+use super::{CheckpointPolicy, Cluster, Counters, SECOND, page_and_range};
 use crate::Error;
 use crate::script::{self, Action, MICROSECOND, Script};
-use outline::Outline;
+use view::SimView;
 
 /// A page fault that is handled in its own thread (docs/measurements/teams.md).
-const FAULT: u64 = 33 * MICROSECOND / 10;
+const PAGE_FAULT_TIME: u64 = 33 * MICROSECOND / 10;
 /// Pages of a line that a station sends at a time.
-const COLLECTED: usize = 64;
+const UPLOAD_BATCH_PAGES: usize = 64;
 
 enum Message {
     Peer(ToPeer),
     /// Pages of a recovery line, perhaps a station's last ones.
-    Part {
-        cut: Cut,
+    Shard {
+        barrier: CheckpointBarrier,
         is_last: bool,
     },
     /// There is room for more of them.
-    More(Cut),
+    SendMore(CheckpointBarrier),
     /// The line is complete.
-    Taken,
+    CheckpointComplete,
 }
 
 struct Team {
-    wires: Wires<Message>,
-    peers: Vec<RefCell<Peer<Outline>>>,
+    network: SimNetwork<Message>,
+    peers: Vec<RefCell<Peer<SimView>>>,
     consistency: Consistency,
-    lines: Option<Lines>,
+    checkpoints: Option<CheckpointPolicy>,
     /// Stations that have not heard of the end of the last line.
-    in_line: Vec<Cell<bool>>,
+    is_checkpointing: Vec<Cell<bool>>,
     /// Parts of it that are complete.
-    parts: Cell<usize>,
+    complete_shards: Cell<usize>,
     /// Since when workers compute without one.
-    last_line: Cell<u64>,
-    taken: Cell<u64>,
+    last_checkpoint: Cell<u64>,
+    checkpoints_taken: Cell<u64>,
 }
 
 /// Plays the scripts on so many pages.
@@ -58,18 +60,18 @@ pub(super) fn run(
     pages: u32,
     consistency: Consistency,
     cluster: Cluster,
-    told: &dyn Fn(),
-) -> Result<Figures, Error> {
+    on_phase_end: &dyn Fn(),
+) -> Result<Counters, Error> {
     let size = scripts.len();
     let region = Region {
-        run: PageRun::new(PageNumber(0), pages),
+        range: PageRange::new(PageNumber(0), pages),
         consistency,
-        unit: 1,
+        block_pages: 1,
         placement: Placement::FirstTouch,
     };
     let peer = |rank| {
         let (rank, size) = (Rank(rank as u16), size as u16);
-        let mut peer = Peer::new(rank, size, Settings::default(), Outline::default());
+        let mut peer = Peer::new(rank, size, Settings::default(), SimView::default());
         assert!(
             peer.add_region(region.clone()),
             "it has pages, and is the only one"
@@ -77,29 +79,34 @@ pub(super) fn run(
         RefCell::new(peer)
     };
     let team = &Team {
-        wires: Wires::new(size + 1, cluster.network),
+        network: SimNetwork::new(size + 1, cluster.network),
         peers: (0..size).map(peer).collect(),
         consistency,
-        lines: cluster.lines,
-        in_line: vec![Cell::new(false); size],
-        parts: Cell::new(0),
-        last_line: Cell::new(0),
-        taken: Cell::new(0),
+        checkpoints: cluster.checkpoints,
+        is_checkpointing: vec![Cell::new(false); size],
+        complete_shards: Cell::new(0),
+        last_checkpoint: Cell::new(0),
+        checkpoints_taken: Cell::new(0),
     };
-    let live = |(rank, script)| Box::pin(team.work(rank, script, told)) as Life<'_>;
-    let took = play(team, scripts.into_iter().enumerate().map(live).collect())?;
-    Ok(Figures {
-        pages: team.peers.iter().map(|peer| peer.borrow().fetched()).sum(),
-        lines: team.taken.get(),
-        ..Figures::of(took, &team.wires)
+    let spawn =
+        |(rank, script)| Box::pin(team.run_worker(rank, script, on_phase_end)) as WorkerFuture<'_>;
+    let elapsed = run_to_completion(team, scripts.into_iter().enumerate().map(spawn).collect())?;
+    Ok(Counters {
+        pages: team
+            .peers
+            .iter()
+            .map(|peer| peer.borrow().pages_fetched())
+            .sum(),
+        checkpoints: team.checkpoints_taken.get(),
+        ..Counters::new(elapsed, &team.network)
     })
 }
 
 impl Team {
     /// A station, which knows how late it is.
-    fn peer(&self, rank: usize) -> Result<RefMut<'_, Peer<Outline>>, Error> {
+    fn peer(&self, rank: usize) -> Result<RefMut<'_, Peer<SimView>>, Error> {
         let mut peer = self.peers[rank].borrow_mut();
-        peer.tick(self.wires.time()).map_err(refused)?;
+        peer.tick(self.network.time()).map_err(protocol_error)?;
         Ok(peer)
     }
 
@@ -107,24 +114,29 @@ impl Team {
     async fn wait(
         &self,
         rank: usize,
-        mut ask: impl FnMut(&mut Peer<Outline>) -> Result<bool, team::Error>,
+        mut poll: impl FnMut(&mut Peer<SimView>) -> Result<bool, team::Error>,
     ) -> Result<(), Error> {
-        let mut ask = || ask(&mut *self.peer(rank)?).map_err(refused);
-        until(|| ask().map(|yes| yes.then_some(())).transpose()).await
+        let mut poll = || poll(&mut *self.peer(rank)?).map_err(protocol_error);
+        wait_until(|| poll().map(|is_ready| is_ready.then_some(())).transpose()).await
     }
 
-    async fn work(&self, rank: usize, script: Script<'_>, told: &dyn Fn()) -> Result<(), Error> {
+    async fn run_worker(
+        &self,
+        rank: usize,
+        script: Script<'_>,
+        on_phase_end: &dyn Fn(),
+    ) -> Result<(), Error> {
         for action in script {
             match action {
-                Action::Touch(access, work) => {
+                Action::Access(access, work) => {
                     self.touch(rank, &access).await?;
-                    self.wires.sleep(rank, work).await;
+                    self.network.sleep(rank, work).await;
                 }
-                Action::Work(work) => self.wires.sleep(rank, work).await,
+                Action::Work(work) => self.network.sleep(rank, work).await,
                 Action::Other(event) => {
-                    self.synchronise(rank, event).await?;
+                    self.synchronize(rank, event).await?;
                     if rank == 0 && event == Event::EndPhase {
-                        told();
+                        on_phase_end();
                     }
                 }
             }
@@ -133,83 +145,96 @@ impl Team {
     }
 
     async fn touch(&self, rank: usize, access: &script::Access) -> Result<(), Error> {
-        let (page, bytes) = place(access);
-        let wants = if access.writes {
+        let (page, bytes) = page_and_range(access);
+        let required = if access.is_write {
             Access::Write
         } else {
             Access::Read
         };
-        if self.peers[rank].borrow().view().access(page) < wants {
-            self.wires.sleep(rank, FAULT).await;
-            self.wait(rank, |peer| peer.access(page, wants)).await?;
+        if self.peers[rank].borrow().view().access(page) < required {
+            self.network.sleep(rank, PAGE_FAULT_TIME).await;
+            self.wait(rank, |peer| peer.access(page, required)).await?;
         }
-        if access.writes {
+        if access.is_write {
             let mut peer = self.peers[rank].borrow_mut();
-            peer.view_mut().change(page, bytes.start, bytes.len());
+            peer.view_mut().record_write(page, bytes.start, bytes.len());
         }
         Ok(())
     }
 
-    async fn synchronise(&self, rank: usize, event: Event) -> Result<(), Error> {
+    async fn synchronize(&self, rank: usize, event: Event) -> Result<(), Error> {
         match event {
             Event::Lock(lock) => self.wait(rank, |peer| peer.acquire(SyncId(lock))).await,
-            Event::Unlock(lock) => self.peer(rank)?.unlock(SyncId(lock)).map_err(refused),
-            Event::Raise(flag, value) => {
-                self.peer(rank)?.raise(SyncId(flag), value).map_err(refused)
-            }
-            Event::Await(flag, least) => {
-                self.wait(rank, |peer| peer.is_raised(SyncId(flag), least))
+            Event::Unlock(lock) => self
+                .peer(rank)?
+                .unlock(SyncId(lock))
+                .map_err(protocol_error),
+            Event::SetFlag(flag, value) => self
+                .peer(rank)?
+                .set_flag(SyncId(flag), value)
+                .map_err(protocol_error),
+            Event::WaitFlag(flag, min_value) => {
+                self.wait(rank, |peer| peer.poll_flag(SyncId(flag), min_value))
                     .await
             }
-            Event::Count(counter, value) => self.count(rank, counter, value).await,
+            Event::FetchAdd(counter, value) => self.fetch_add(rank, counter, value).await,
             // Where workers cannot race, a counter of the team is the same to the others.
-            Event::Race(at) if self.consistency == Consistency::Weak => {
-                self.count(rank, at as u32, 1).await
+            Event::RacyAccess(at) if self.consistency == Consistency::Weak => {
+                self.fetch_add(rank, at as u32, 1).await
             }
-            Event::Race(at) => self.touch(rank, &script::Access::word(at, true)).await,
-            Event::Meet => self.meet(rank, Boundary::Within).await,
-            Event::EndPhase => self.meet(rank, self.boundary(rank)).await,
-            Event::Read(..) | Event::Write(..) | Event::Work(_) => Ok(()),
+            Event::RacyAccess(at) => self.touch(rank, &script::Access::word(at, true)).await,
+            Event::Barrier => self.wait_at_barrier(rank, BarrierKind::WithinPhase).await,
+            Event::EndPhase => self.wait_at_barrier(rank, self.phase_end_kind(rank)).await,
+            Event::Read(..) | Event::Write(..) | Event::Compute(_) => Ok(()),
         }
     }
 
-    async fn count(&self, rank: usize, counter: u32, value: u64) -> Result<(), Error> {
+    async fn fetch_add(&self, rank: usize, counter: u32, value: u64) -> Result<(), Error> {
         let ticket = self
             .peer(rank)?
             .add(SyncId(counter), value)
-            .map_err(refused)?;
-        self.wait(rank, |peer| Ok(peer.before(ticket).is_some()))
+            .map_err(protocol_error)?;
+        self.wait(rank, |peer| Ok(peer.take_previous_value(ticket).is_some()))
             .await
     }
 
-    async fn meet(&self, rank: usize, boundary: Boundary) -> Result<(), Error> {
+    async fn wait_at_barrier(&self, rank: usize, kind: BarrierKind) -> Result<(), Error> {
         let before = self.peer(rank)?.interval();
-        self.peer(rank)?.arrive(None, boundary).map_err(refused)?;
+        self.peer(rank)?
+            .arrive(None, kind)
+            .map_err(protocol_error)?;
         self.wait(rank, |peer| Ok(peer.interval() > before)).await?;
-        if self.lines.is_some_and(|lines| lines.is_blocking) {
+        if self
+            .checkpoints
+            .is_some_and(|checkpoints| checkpoints.is_blocking)
+        {
             // By that it is known whether the barrier was a cut.
             self.flush(rank)?;
-            until(|| (!self.in_line[rank].get()).then_some(())).await;
+            wait_until(|| (!self.is_checkpointing[rank].get()).then_some(())).await;
         }
         Ok(())
     }
 
     /// What the barrier behind a phase is; the first station decides.
-    fn boundary(&self, rank: usize) -> Boundary {
-        let since = (self.wires.now() - self.last_line.get()) as f64 / SECOND;
-        let is_due = self.lines.is_some_and(|lines| since >= lines.every);
-        match rank == 0 && is_due && !self.in_line[0].get() {
-            true => Boundary::Cut(Basis::Changed(CommitNumber(self.taken.get()))),
-            false => Boundary::Phase,
+    fn phase_end_kind(&self, rank: usize) -> BarrierKind {
+        let since = (self.network.now() - self.last_checkpoint.get()) as f64 / SECOND;
+        let is_due = self
+            .checkpoints
+            .is_some_and(|checkpoints| since >= checkpoints.interval);
+        match rank == 0 && is_due && !self.is_checkpointing[0].get() {
+            true => BarrierKind::Checkpoint(CheckpointBase::Incremental(CommitNumber(
+                self.checkpoints_taken.get(),
+            ))),
+            false => BarrierKind::PhaseEnd,
         }
     }
 
     /// A station sends the next pages of a line.
-    fn hand_over(&self, rank: usize, peer: &mut Peer<Outline>, cut: Cut) {
-        if let Some((pages, is_last)) = peer.collect(cut, COLLECTED) {
+    fn upload_next_batch(&self, rank: usize, peer: &mut Peer<SimView>, barrier: CheckpointBarrier) {
+        if let Some((pages, is_last)) = peer.collect(barrier, UPLOAD_BATCH_PAGES) {
             let bytes = pages.iter().map(|pages| pages.bytes.len() as u64).sum();
-            let part = Message::Part { cut, is_last };
-            self.wires.send(rank, self.peers.len(), part, bytes);
+            let shard = Message::Shard { barrier, is_last };
+            self.network.send(rank, self.peers.len(), shard, bytes);
         }
     }
 }
@@ -217,34 +242,41 @@ impl Team {
 impl Machines for Team {
     type Message = Message;
 
-    fn wires(&self) -> &Wires<Message> {
-        &self.wires
+    fn network(&self) -> &SimNetwork<Message> {
+        &self.network
     }
 
-    fn hear(&self, from: usize, to: usize, message: Message) -> Result<(), Error> {
+    fn deliver(&self, from: usize, to: usize, message: Message) -> Result<(), Error> {
         match message {
             Message::Peer(message) => self
                 .peer(to)?
                 .handle(Rank(from as u16), message)
-                .map_err(refused)?,
-            Message::Part {
-                cut,
+                .map_err(protocol_error)?,
+            Message::Shard {
+                barrier,
                 is_last: false,
-            } => self.wires.send(to, from, Message::More(cut), 0),
-            Message::Part { .. } => {
-                self.parts.update(|parts| (parts + 1) % self.peers.len());
-                if self.parts.get() == 0 {
-                    self.taken.update(|taken| taken + 1);
+            } => self.network.send(to, from, Message::SendMore(barrier), 0),
+            Message::Shard { .. } => {
+                self.complete_shards
+                    .update(|complete_shards| (complete_shards + 1) % self.peers.len());
+                if self.complete_shards.get() == 0 {
+                    self.checkpoints_taken
+                        .update(|checkpoints_taken| checkpoints_taken + 1);
                     // The first one last: so all have heard of this line before the next one begins.
                     let ranks = (0..self.peers.len()).rev();
-                    ranks.for_each(|rank| self.wires.send(to, rank, Message::Taken, 0));
+                    ranks.for_each(|rank| {
+                        self.network.send(to, rank, Message::CheckpointComplete, 0)
+                    });
                 }
             }
-            Message::More(cut) => self.hand_over(to, &mut *self.peer(to)?, cut),
-            Message::Taken => {
-                self.in_line[to].set(false);
-                if self.lines.is_some_and(|lines| lines.is_blocking) {
-                    self.last_line.set(self.wires.now());
+            Message::SendMore(barrier) => self.upload_next_batch(to, &mut *self.peer(to)?, barrier),
+            Message::CheckpointComplete => {
+                self.is_checkpointing[to].set(false);
+                if self
+                    .checkpoints
+                    .is_some_and(|checkpoints| checkpoints.is_blocking)
+                {
+                    self.last_checkpoint.set(self.network.now());
                 }
             }
         }
@@ -258,25 +290,25 @@ impl Machines for Team {
         let mut peer = self.peer(rank)?;
         while let Some(command) = peer.poll() {
             match command {
-                Command::Tell(to, message) => {
-                    let bytes = self.wires.length(&message);
-                    let bytes = bytes.ok_or_else(|| refused("a message is too long"))?;
-                    self.wires
+                Command::Send(to, message) => {
+                    let bytes = self.network.frame_len(&message);
+                    let bytes = bytes.ok_or_else(|| protocol_error("a message is too long"))?;
+                    self.network
                         .send(rank, to.0.into(), Message::Peer(message), bytes);
                 }
-                Command::Open => {
-                    peer.open_barrier().map_err(refused)?;
-                    self.wires.wake(rank, self.wires.now());
+                Command::OpenBarrier => {
+                    peer.open_barrier().map_err(protocol_error)?;
+                    self.network.wake(rank, self.network.now());
                 }
-                Command::Cut { cut, .. } => {
-                    self.in_line[rank].set(true);
-                    self.last_line.set(self.wires.now());
-                    self.hand_over(rank, &mut peer, cut);
+                Command::Checkpoint { barrier, .. } => {
+                    self.is_checkpointing[rank].set(true);
+                    self.last_checkpoint.set(self.network.now());
+                    self.upload_next_batch(rank, &mut peer, barrier);
                 }
                 Command::Load(_) => unreachable!("the team goes on from no line"),
             }
         }
-        self.wires.wake_for(rank, peer.next_timeout());
+        self.network.wake_at_timeout(rank, peer.next_timeout());
         Ok(())
     }
 }

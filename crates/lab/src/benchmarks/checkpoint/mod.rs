@@ -1,39 +1,39 @@
 //! What checkpoints cost: those who work, the disk, and whole programs.
 
-pub(super) mod bytes;
 pub(super) mod latency;
 pub(super) mod overhead;
-pub(super) mod speed;
+pub(super) mod throughput;
+pub(super) mod write_amplification;
 
 use std::path::Path;
 
 use anyhow::{Result, ensure};
 use plurix::{Options, Station};
 
-use super::bank;
-use crate::process::{CheckpointKind, Server};
-use crate::rounds::Plan;
-use crate::server_events::Taken;
+use super::bank_workload;
+use crate::process::{CheckpointConfig, Server};
+use crate::server_events::CheckpointEvent;
+use crate::timing::Plan;
 
 /// Fills the heap of the measurement in `directory` and leaves it to a checkpoint.
-pub(in crate::benchmarks) fn prepare(
+pub(in crate::benchmarks) fn create_checkpointed_heap(
     directory: &Path,
     plan: &Plan,
-    kind: CheckpointKind,
-) -> Result<Taken> {
-    let checkpoints = CheckpointKind {
-        every: None,
+    config: CheckpointConfig,
+) -> Result<CheckpointEvent> {
+    let checkpoints = CheckpointConfig {
+        interval: None,
         changed_pages: None,
-        ..kind
+        ..config
     };
     let server = Server::start(directory, checkpoints)?;
     let mut station = Station::join(&server.address, Options::default())?;
-    bank::fill(&mut station, plan.heap_pages, 1)?;
+    bank_workload::fill(&mut station, plan.heap_pages, 1)?;
     drop(station);
-    let taken = server.end()?;
+    let completed = server.shutdown()?;
     ensure!(
-        taken.len() == 1,
+        completed.len() == 1,
         "a page server that ends takes a checkpoint"
     );
-    Ok(taken[0])
+    Ok(completed[0])
 }

@@ -6,26 +6,26 @@ use std::path::Path;
 use anyhow::Result;
 use plurix_wire::CheckpointStrategy;
 
-use crate::figure::{Figure, Target};
-use crate::program;
-use crate::rounds::Plan;
+use crate::measurement::{Measurement, Target};
+use crate::plurix_cli;
+use crate::timing::Plan;
 
 /// A program, and the work that takes it some seconds.
-struct Work {
+struct Workload {
     name: &'static str,
-    what: &'static str,
+    description: &'static str,
     arguments: &'static [&'static str],
 }
 
-const WORKS: [Work; 2] = [
-    Work {
+const WORKLOADS: [Workload; 2] = [
+    Workload {
         name: "raytrace",
-        what: "the balls scene, 640 × 640, 2 stations",
+        description: "the balls scene, 640 × 640, 2 stations",
         arguments: &["raytrace", "--width=640", "--height=640"],
     },
-    Work {
+    Workload {
         name: "bank",
-        what: "the bank, 400 000 transfers, 100 000 accounts, 2 stations",
+        description: "the bank, 400 000 transfers, 100 000 accounts, 2 stations",
         arguments: &["bank", "--accounts=100000", "--transfers=50000"],
     },
 ];
@@ -36,35 +36,42 @@ const STRATEGIES: [(CheckpointStrategy, f64); 2] = [
     (CheckpointStrategy::Log, 1.1),
 ];
 
-pub(crate) fn run(plan: &Plan) -> Result<Vec<Figure>> {
-    let Some(program) = program::find("checkpoint-overhead")? else {
+pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    let Some(program) = plurix_cli::find_executable("checkpoint-overhead")? else {
         return Ok(Vec::new());
     };
-    let mut figures = Vec::new();
-    for work in WORKS {
+    let mut measurements = Vec::new();
+    for workload in WORKLOADS {
         let strategies = STRATEGIES.map(|(strategy, _)| strategy);
-        let take = |strategy| take(&program, &work, strategy);
-        let rounds = program::in_turns(plan.program_pairs, strategies, take)?;
+        let measure = |strategy| run_seconds(&program, &workload, strategy);
+        let rounds = plurix_cli::compare_strategies(plan.program_pairs, strategies, measure)?;
         for ((strategy, target), rounds) in STRATEGIES.into_iter().zip(rounds) {
-            let name = format!("checkpoint-overhead-{}-{strategy}", work.name);
-            let what = format!("{}, a {strategy} checkpoint each second", work.what);
-            let floor = "the same without checkpoints";
-            let figure = Figure::against(name, what, "s", floor, &rounds);
-            figures.push(figure.target(Target::RatioAtMost(target)));
+            let name = format!("checkpoint-overhead-{}-{strategy}", workload.name);
+            let description = format!(
+                "{}, a {strategy} checkpoint each second",
+                workload.description
+            );
+            let baseline = "the same without checkpoints";
+            let measurement = Measurement::with_baseline(name, description, "s", baseline, &rounds);
+            measurements.push(measurement.target(Target::RatioAtMost(target)));
         }
     }
-    Ok(figures)
+    Ok(measurements)
 }
 
 /// Seconds that the work takes.
-fn take(program: &Path, work: &Work, strategy: Option<CheckpointStrategy>) -> Result<f64> {
+fn run_seconds(
+    program: &Path,
+    workload: &Workload,
+    strategy: Option<CheckpointStrategy>,
+) -> Result<f64> {
     let directory = tempfile::tempdir()?;
-    let mut arguments: Vec<String> = work.arguments.iter().map(ToString::to_string).collect();
-    if work.name == "raytrace" {
+    let mut arguments: Vec<String> = workload.arguments.iter().map(ToString::to_string).collect();
+    if workload.name == "raytrace" {
         let picture = directory.path().join("out.png");
         arguments.push(format!("--out={}", picture.display()));
     }
     let strategy = strategy.map_or("none", CheckpointStrategy::name);
     arguments.extend([format!("--checkpoint={strategy}"), "--every=1s".to_owned()]);
-    program::run(program, &arguments, 2)
+    plurix_cli::run(program, &arguments, 2)
 }

@@ -1,6 +1,6 @@
 //! From a death to work again: of a station, of the page server, of everything.
 
-pub(super) mod boot;
-pub(super) mod failover;
-pub(crate) mod silence;
-pub(super) mod station;
+pub(super) mod cluster_restart;
+pub(super) mod server_crash;
+pub(super) mod station_crash;
+pub(crate) mod task_takeover;

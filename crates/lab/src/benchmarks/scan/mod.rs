@@ -3,8 +3,8 @@
 
 mod cached;
 mod cold;
+mod raw_stream;
 mod skew;
-mod stream;
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,40 +13,40 @@ use anyhow::Result;
 use plurix::{Options, Station};
 use plurix_apps::bank::SplitMix64;
 
-use super::cells::{PIECE_PAGES, fill, piece};
-use crate::figure::Figure;
-use crate::process::{Place, Server, ServerKind, Transport};
-use crate::rounds::Plan;
+use super::heap_layout::{CHUNK_PAGES, fill, page_slice};
+use crate::measurement::Measurement;
+use crate::process::{Affinity, Server, ServerConfig, Transport};
+use crate::timing::Plan;
 
-pub(crate) fn run(plan: &Plan) -> Result<Vec<Figure>> {
-    let mut figures = cached::run(plan)?;
+pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    let mut measurements = cached::run(plan)?;
     for transport in Transport::ALL {
-        figures.push(cold::run(plan, transport)?);
+        measurements.push(cold::run(plan, transport)?);
     }
-    figures.extend(skew::run(plan)?);
-    Ok(figures)
+    measurements.extend(skew::run(plan)?);
+    Ok(measurements)
 }
 
 /// A page server of `pages` pages that were written, on the second processor.
-fn server(directory: &Path, transport: Transport, pages: u64) -> Result<Server> {
-    let kind = ServerKind {
+fn start_filled_server(directory: &Path, transport: Transport, pages: u64) -> Result<Server> {
+    let config = ServerConfig {
         transport,
-        place: Place::On(1),
-        ..ServerKind::default()
+        affinity: Affinity::Cpu(1),
+        ..ServerConfig::default()
     };
-    let server = Server::start(directory, kind)?;
+    let server = Server::start(directory, config)?;
     let mut station = Station::join(&server.address, Options::default())?;
     let mut random = SplitMix64::new(7);
-    fill(&mut station, pages, || random.draw())?;
+    fill(&mut station, pages, || random.next_u64())?;
     Ok(server)
 }
 
-/// Reads `pages` pages in one transaction, `each` by one access.
-fn scan(station: &mut Station, pages: u64, each: u64) -> plurix::Result<u64> {
+/// Reads `pages` pages in one transaction, `pages_per_access` by one access.
+fn scan(station: &mut Station, pages: u64, pages_per_access: u64) -> plurix::Result<u64> {
     station.transaction(|tx| {
         let mut sum = 0u64;
-        for first in (0..pages).step_by(each as usize) {
-            let words = tx.get(piece(first, each.min(pages - first)))?;
+        for first in (0..pages).step_by(pages_per_access as usize) {
+            let words = tx.get(page_slice(first, pages_per_access.min(pages - first)))?;
             sum = words.iter().fold(sum, |sum, word| sum.wrapping_add(*word));
         }
         Ok(sum)
@@ -54,6 +54,6 @@ fn scan(station: &mut Station, pages: u64, each: u64) -> plurix::Result<u64> {
 }
 
 /// Bytes moved in so long, in GB/s.
-fn gigabytes(bytes: u64, time: Duration) -> f64 {
+fn gb_per_second(bytes: u64, time: Duration) -> f64 {
     bytes as f64 / time.as_secs_f64() / 1e9
 }

@@ -8,84 +8,85 @@ use plurix::Station;
 use plurix_apps::bank::SplitMix64;
 use plurix_wire::PAGE_BYTES;
 
-use super::{PIECE_PAGES, scan, server};
-use crate::benchmarks::cells::cell;
-use crate::figure::{Figure, median};
-use crate::machine::Pinned;
+use super::{CHUNK_PAGES, scan, start_filled_server};
+use crate::benchmarks::heap_layout::word_at;
+use crate::machine::PinGuard;
+use crate::measurement::{Measurement, format_median};
 use crate::process::Transport;
-use crate::rounds::Plan;
+use crate::timing::Plan;
 
 /// The heap, in caches.
-const HEAP_CACHES: u64 = 16;
+const HEAP_TO_CACHE_RATIO: u64 = 16;
 /// Objects that a transaction reads; it changes the last of them.
 const READS: u64 = 4;
 
-pub(super) fn run(plan: &Plan) -> Result<Vec<Figure>> {
-    let _pinned = Pinned::to(0)?;
+pub(super) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    let _pinned = PinGuard::new(0)?;
     let directory = tempfile::tempdir()?;
     let pages = plan.heap_pages;
-    let server = server(directory.path(), Transport::Shared, pages)?;
-    let mut options = Transport::Shared.options();
-    let mut whole = Station::join(&server.address, options.clone())?;
-    options.cache_bytes = pages * PAGE_BYTES as u64 / HEAP_CACHES;
-    let mut small = Station::join(&server.address, options)?;
-    scan(&mut whole, pages, PIECE_PAGES)?;
+    let server = start_filled_server(directory.path(), Transport::Shared, pages)?;
+    let mut options = Transport::Shared.station_options();
+    let mut full_cache = Station::join(&server.address, options.clone())?;
+    options.cache_bytes = pages * PAGE_BYTES as u64 / HEAP_TO_CACHE_RATIO;
+    let mut small_cache = Station::join(&server.address, options)?;
+    scan(&mut full_cache, pages, CHUNK_PAGES)?;
     let mut random = SplitMix64::new(11);
     // Until the small cache holds what it will.
-    work(plan, &mut small, pages, &mut random)?;
+    run_round(plan, &mut small_cache, pages, &mut random)?;
     let (mut rounds, mut misses) = (Vec::new(), Vec::new());
     for _ in 0..plan.throughput_rounds {
-        let (all, _) = work(plan, &mut whole, pages, &mut random)?;
-        let (some, missed) = work(plan, &mut small, pages, &mut random)?;
-        rounds.push((some, all));
+        let (full_rate, _) = run_round(plan, &mut full_cache, pages, &mut random)?;
+        let (small_rate, missed) = run_round(plan, &mut small_cache, pages, &mut random)?;
+        rounds.push((small_rate, full_rate));
         misses.push(missed);
     }
-    let what = format!(
+    let description = format!(
         "transactions that read {READS} objects and change one, {} at 90/10, a cache of a 16th",
-        plan.heap()
+        plan.heap_size_label()
     );
-    let floor = "the same with all of the heap here";
-    let figure = Figure::against("heap-16x", what, "1/s", floor, &rounds);
-    Ok(vec![
-        figure.note(format!("{} misses a transaction", median(misses))),
-    ])
+    let baseline = "the same with all of the heap here";
+    let measurement = Measurement::with_baseline("heap-16x", description, "1/s", baseline, &rounds);
+    Ok(vec![measurement.note(format!(
+        "{} misses a transaction",
+        format_median(misses)
+    ))])
 }
 
 /// Works for a round; returns transactions a second, and misses of each.
-fn work(
+fn run_round(
     plan: &Plan,
     station: &mut Station,
     pages: u64,
     random: &mut SplitMix64,
 ) -> Result<(f64, f64)> {
     let before = station.statistics();
-    let begun = Instant::now();
-    while begun.elapsed() < plan.throughput_round {
-        let chosen: [u64; READS as usize] = std::array::from_fn(|_| choose(random, pages));
-        let line = random.below(64);
+    let started = Instant::now();
+    while started.elapsed() < plan.throughput_round {
+        let chosen: [u64; READS as usize] = std::array::from_fn(|_| choose_page(random, pages));
+        let line = random.next_below(64);
         station.transaction(|tx| {
             for page in &chosen {
-                tx.get(cell(*page, line))?;
+                tx.get(word_at(*page, line))?;
             }
-            *tx.get_mut(cell(chosen[READS as usize - 1], line))? += 1;
+            *tx.get_mut(word_at(chosen[READS as usize - 1], line))? += 1;
             Ok(())
         })?;
     }
-    let taken = begun.elapsed().as_secs_f64();
+    let elapsed = started.elapsed().as_secs_f64();
     let now = station.statistics();
     let commits = (now.commits - before.commits) as f64;
     Ok((
-        commits / taken,
+        commits / elapsed,
         (now.misses - before.misses) as f64 / commits,
     ))
 }
 
 /// A page: one of the tenth that is used most, nine times of ten, and these lie apart.
-fn choose(random: &mut SplitMix64, pages: u64) -> u64 {
+fn choose_page(random: &mut SplitMix64, pages: u64) -> u64 {
     let hot = pages / 10;
-    if random.below(10) < 9 {
-        random.below(hot) * 10
+    if random.next_below(10) < 9 {
+        random.next_below(hot) * 10
     } else {
-        random.below(pages)
+        random.next_below(pages)
     }
 }

@@ -1,7 +1,7 @@
 //! Teams: what a fault, a barrier and a lock cost between two stations, against a raw
 //! round trip of the same bytes.
 
-mod micro;
+mod microbenchmark;
 
 use std::time::Duration;
 
@@ -12,23 +12,23 @@ use plurix::team::{Report, TeamOptions};
 use plurix_wire::PAGE_BYTES;
 use serde::{Deserialize, Serialize};
 
-use crate::echo::Floor;
-use crate::figure::{Figure, Target, median, percentile};
-use crate::frames::Sizes;
+use crate::echo::EchoBaseline;
 use crate::machine;
-use crate::process::{Place, Process, Server, Transport, Waiting};
+use crate::measurement::{Measurement, Target, format_median, percentile};
+use crate::message_sizes::MessageSizes;
+use crate::process::{Affinity, Process, Server, Transport, WaitMode};
 use crate::roles::Role;
-use crate::rounds::{Latencies, Plan};
-use micro::{Kind, Micro};
+use crate::timing::{Latencies, Plan};
+use microbenchmark::{Kind, Microbenchmark};
 
 /// Bytes of a message that carries no page.
-const SMALL: usize = 16;
+const SMALL_MESSAGE_BYTES: usize = 16;
 /// Longer than any measurement.
 const SPIN: Duration = Duration::from_secs(10);
 
 /// The station that is asked.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Asked {
+pub(crate) struct Responder {
     join: String,
     kind: Kind,
     count: usize,
@@ -36,22 +36,22 @@ pub(crate) struct Asked {
     transport: Transport,
 }
 
-impl Asked {
-    pub(crate) fn play(self) -> Result<()> {
-        let micro = Micro {
+impl Responder {
+    pub(crate) fn run(self) -> Result<()> {
+        let micro = Microbenchmark {
             kind: self.kind,
             count: self.count,
-            measures: false,
+            is_measuring: false,
         };
-        let options = options(&self.team, self.transport);
+        let options = team_options(&self.team, self.transport);
         plurix::team::run(&self.join.parse()?, Options::default(), &options, &micro)?;
         Ok(())
     }
 }
 
-fn options(name: &str, transport: Transport) -> TeamOptions {
+fn team_options(name: &str, transport: Transport) -> TeamOptions {
     let mut options = TeamOptions::new(name).stations(2);
-    options.shared_memory = transport == Transport::Shared;
+    options.shm_transport = transport == Transport::Shared;
     // By themselves, members on one host meet at a Unix socket, however they have joined.
     options.listen = (transport == Transport::Tcp).then(|| Address::Tcp("127.0.0.1:0".to_owned()));
     options.spin = SPIN;
@@ -59,8 +59,8 @@ fn options(name: &str, transport: Transport) -> TeamOptions {
     options
 }
 
-pub(crate) fn run(plan: &Plan) -> Result<Vec<Figure>> {
-    let mut figures = Vec::new();
+pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    let mut measurements = Vec::new();
     for transport in Transport::ALL {
         for kind in [
             Kind::Fault,
@@ -73,14 +73,14 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Figure>> {
             Kind::LockHere,
             Kind::LockThere,
         ] {
-            figures.push(measure(plan, transport, kind)?);
+            measurements.push(measure(plan, transport, kind)?);
         }
     }
-    Ok(figures)
+    Ok(measurements)
 }
 
 impl Kind {
-    fn what(self) -> &'static str {
+    fn description(self) -> &'static str {
         match self {
             Self::Fault => "a load from a page of an idle station",
             Self::FaultBusy => "the same of a station that computes",
@@ -112,78 +112,90 @@ impl Kind {
     }
 }
 
-fn measure(plan: &Plan, transport: Transport, kind: Kind) -> Result<Figure> {
+fn measure(plan: &Plan, transport: Transport, kind: Kind) -> Result<Measurement> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), transport)?;
     // Who computes must be able to give way to who answers for it.
     let is_busy = kind == Kind::FaultBusy;
-    let place = if is_busy {
-        Place::Anywhere
+    let affinity = if is_busy {
+        Affinity::Any
     } else {
-        Place::On(1)
+        Affinity::Cpu(1)
     };
-    let _pinned = (!is_busy).then(|| machine::Pinned::to(0)).transpose()?;
+    let _pinned = (!is_busy).then(|| machine::PinGuard::new(0)).transpose()?;
     let reply = match kind {
-        Kind::Fault | Kind::FaultBusy | Kind::SequentialLoad => PAGE_BYTES + SMALL,
-        _ => SMALL,
+        Kind::Fault | Kind::FaultBusy | Kind::SequentialLoad => PAGE_BYTES + SMALL_MESSAGE_BYTES,
+        _ => SMALL_MESSAGE_BYTES,
     };
-    let sizes = Sizes {
-        request: SMALL,
+    let sizes = MessageSizes {
+        request: SMALL_MESSAGE_BYTES,
         reply,
     };
-    let waiting = Waiting::Spinning;
-    let mut floor = Floor::start(directory.path(), transport, waiting, sizes, place)?;
-    let (mut rounds, mut worst) = (Vec::new(), Vec::new());
+    let wait_mode = WaitMode::Spinning;
+    let mut baseline =
+        EchoBaseline::start(directory.path(), transport, wait_mode, sizes, affinity)?;
+    let (mut rounds, mut p99s) = (Vec::new(), Vec::new());
     for round in 0..plan.rounds {
-        floor.process.pause()?;
+        baseline.process.pause()?;
         let name = format!("round-{round}");
         let count = match kind {
             Kind::ChangedOne | Kind::ChangedHalf => plan.round_trips / 40,
             Kind::LockHere => plan.round_trips / 10,
             _ => plan.round_trips,
         };
-        let report = play(&server, transport, kind, count, &name, place)?;
+        let report = run_team(&server, transport, kind, count, &name, affinity)?;
         let mut times = report.outputs.into_iter().flatten().collect::<Vec<_>>();
         times.sort_by(f64::total_cmp);
-        floor.process.resume()?;
-        let raw = Latencies::take(plan.warm_up(), plan.round_trips, || {
-            floor.client.round_trip()
+        baseline.process.resume()?;
+        let raw = Latencies::measure(plan.warm_up(), plan.round_trips, || {
+            baseline.client.round_trip()
         })?;
         rounds.push((percentile(&times, 50), raw.p50()));
-        worst.push(percentile(&times, 99));
+        p99s.push(percentile(&times, 99));
     }
     let name = format!("{kind:?}").to_lowercase();
     let name = format!("team-{name}-{}", transport.name());
-    let what = format!("{}, {}, p50", kind.what(), transport.what());
-    let figure = Figure::against(name, what, "µs", transport.round_trip(sizes), &rounds);
-    let figure = figure.target(transport.target(kind.target()));
-    Ok(figure.note(format!("p99 {} µs", median(worst))))
+    let description = format!("{}, {}, p50", kind.description(), transport.description());
+    let measurement = Measurement::with_baseline(
+        name,
+        description,
+        "µs",
+        transport.describe_round_trip(sizes),
+        &rounds,
+    );
+    let measurement = measurement.target(transport.filter_target(kind.target()));
+    Ok(measurement.note(format!("p99 {} µs", format_median(p99s))))
 }
 
 /// One team of two stations, of which this process is one.
-fn play(
+fn run_team(
     server: &Server,
     transport: Transport,
     kind: Kind,
     count: usize,
     name: &str,
-    place: Place,
+    affinity: Affinity,
 ) -> Result<Report<Vec<f64>>> {
-    let asked = Role::TeamAsked(Asked {
+    let responder = Role::TeamResponder(Responder {
         join: server.address.to_string(),
         kind,
         count,
         team: name.to_owned(),
         transport,
     });
-    let other = Process::role(&asked, place)?;
-    let micro = Micro {
+    let other = Process::spawn_role(&responder, affinity)?;
+    let micro = Microbenchmark {
         kind,
         count,
-        measures: true,
+        is_measuring: true,
     };
-    let options = options(name, transport);
-    let report = plurix::team::run(&server.address, transport.options(), &options, &micro)?;
-    other.end()?;
+    let options = team_options(name, transport);
+    let report = plurix::team::run(
+        &server.address,
+        transport.station_options(),
+        &options,
+        &micro,
+    )?;
+    other.shutdown()?;
     Ok(report)
 }

@@ -4,11 +4,11 @@
 
 #![allow(unsafe_code)]
 
-mod calls;
-mod floor;
-mod program;
-mod protection;
+mod app_mapping;
+mod libc_interpose;
+mod mprotect;
 mod signals;
+mod trap_baseline;
 mod userfault;
 
 use std::ffi::c_void;
@@ -25,13 +25,13 @@ use rustix::io::Errno;
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, mmap_anonymous, munmap};
 use rustix::process::{Resource, getrlimit};
 
-use super::{Gate, Memory};
-use crate::view::{Addresses, Mechanism};
-use program::Program;
+use super::{AccessControl, Memory};
+use crate::view::{FixedAddresses, Mechanism};
+use app_mapping::AppMapping;
 
-pub use floor::TrapFloor;
 pub(crate) use signals::AlternateStack;
-pub(super) use signals::catch_faults;
+pub(super) use signals::install_fault_handler;
+pub use trap_baseline::TrapBaseline;
 
 /// Nobody can shorten or lengthen what bears these.
 const LENGTH_SEALS: SealFlags = SealFlags::SHRINK.union(SealFlags::GROW);
@@ -50,7 +50,7 @@ unsafe impl Sync for Mapped {}
 
 /// A shared mapping of a memfd that nobody else holds: the descriptor is closed on return.
 pub(super) fn heap(bytes: usize) -> io::Result<Mapped> {
-    let memory = memory_file("plurix-heap", MemfdFlags::empty())?;
+    let memory = create_memfd("plurix-heap", MemfdFlags::empty())?;
     ftruncate(&memory, bytes as u64)?;
     map_pages(&memory, bytes, read_write())
 }
@@ -58,10 +58,10 @@ pub(super) fn heap(bytes: usize) -> io::Result<Mapped> {
 /// A shared mapping of pages that come and go one by one.
 fn map_pages(memory: &OwnedFd, bytes: usize, protection: ProtFlags) -> io::Result<Mapped> {
     let flags = MapFlags::SHARED | MapFlags::NORESERVE;
-    of_pages(map(memory, bytes, protection, flags)?)
+    with_page_advice(map(memory, bytes, protection, flags)?)
 }
 
-fn of_pages(mapped: Mapped) -> io::Result<Mapped> {
+fn with_page_advice(mapped: Mapped) -> io::Result<Mapped> {
     advise_pages(&mapped)?;
     Ok(mapped)
 }
@@ -81,31 +81,31 @@ fn advise_pages(mapped: &Mapped) -> io::Result<()> {
 pub(super) fn view(
     bytes: usize,
     mechanism: Mechanism,
-    wanted: Option<&Addresses>,
-) -> io::Result<Box<dyn Gate>> {
+    placement: Option<&FixedAddresses>,
+) -> io::Result<Box<dyn AccessControl>> {
     if bytes as u64 > heap_bytes_max() {
         return Err(Errno::FBIG.into());
     }
     match mechanism {
-        Mechanism::Userfault => Ok(Box::new(userfault::Userfault::new(bytes, wanted)?)),
-        Mechanism::Protection => Ok(Box::new(protection::Protection::new(bytes, wanted)?)),
+        Mechanism::Userfault => Ok(Box::new(userfault::Userfault::new(bytes, placement)?)),
+        Mechanism::Mprotect => Ok(Box::new(mprotect::Mprotect::new(bytes, placement)?)),
         Mechanism::Emulated => super::emulated::emulated_view(bytes),
     }
 }
 
 /// A memfd for pages that several views have.
-pub(super) fn common_pages(bytes: usize) -> io::Result<OwnedFd> {
+pub(super) fn create_host_pages(bytes: usize) -> io::Result<OwnedFd> {
     if bytes as u64 > heap_bytes_max() {
         return Err(Errno::FBIG.into());
     }
-    let memory = memory_file("plurix-common", MemfdFlags::ALLOW_SEALING)?;
+    let memory = create_memfd("plurix-common", MemfdFlags::ALLOW_SEALING)?;
     ftruncate(&memory, bytes as u64)?;
     fcntl_add_seals(&memory, LENGTH_SEALS | SealFlags::SEAL)?;
     Ok(memory)
 }
 
 /// Refuses what could be shortened, or has another length.
-pub(super) fn check_common_pages(memory: &OwnedFd, bytes: usize) -> io::Result<()> {
+pub(super) fn check_sealed_size(memory: &OwnedFd, bytes: usize) -> io::Result<()> {
     let is_sealed = fcntl_get_seals(memory)?.contains(LENGTH_SEALS);
     match is_sealed && fstat(memory)?.st_size == bytes as i64 {
         true => Ok(()),
@@ -117,12 +117,12 @@ pub(super) fn check_common_pages(memory: &OwnedFd, bytes: usize) -> io::Result<(
 fn map_twice(
     bytes: usize,
     protection: ProtFlags,
-    wanted: Option<&Addresses>,
-) -> io::Result<(Program, Mapped)> {
-    let memory = memory_file("plurix-view", MemfdFlags::empty())?;
+    placement: Option<&FixedAddresses>,
+) -> io::Result<(AppMapping, Mapped)> {
+    let memory = create_memfd("plurix-view", MemfdFlags::empty())?;
     ftruncate(&memory, bytes as u64)?;
-    let program = Program::map(&memory, bytes, protection, wanted)?;
-    Ok((program, map_pages(&memory, bytes, read_write())?))
+    let app = AppMapping::map(&memory, bytes, protection, placement)?;
+    Ok((app, map_pages(&memory, bytes, read_write())?))
 }
 
 /// Private zeroed memory that costs nothing until touched.
@@ -150,28 +150,28 @@ pub(super) fn shared(bytes: usize) -> io::Result<(Mapped, OwnedFd)> {
     if bytes as u64 > heap_bytes_max() {
         return Err(Errno::FBIG.into());
     }
-    let memory = memory_file("plurix-shared", MemfdFlags::ALLOW_SEALING)?;
+    let memory = create_memfd("plurix-shared", MemfdFlags::ALLOW_SEALING)?;
     ftruncate(&memory, bytes as u64)?;
     fcntl_add_seals(&memory, LENGTH_SEALS | SealFlags::SEAL)?;
-    let mapped = shared_by(&memory, bytes)?;
+    let mapped = open_shared(&memory, bytes)?;
     Ok((mapped, memory))
 }
 
 /// A shared mapping of such a memfd.
-pub(super) fn shared_by(memory: &OwnedFd, bytes: usize) -> io::Result<Mapped> {
-    check_common_pages(memory, bytes)?;
+pub(super) fn open_shared(memory: &OwnedFd, bytes: usize) -> io::Result<Mapped> {
+    check_sealed_size(memory, bytes)?;
     let mapped = map(memory, bytes, read_write(), MapFlags::SHARED)?;
     mapped.advise(Advice::LinuxDontFork)?;
     mapped.advise(Advice::LinuxDontDump)?;
     Ok(mapped)
 }
 
-fn memory_file(name: &str, flags: MemfdFlags) -> io::Result<OwnedFd> {
+fn create_memfd(name: &str, flags: MemfdFlags) -> io::Result<OwnedFd> {
     let flags = flags | MemfdFlags::CLOEXEC;
     match memfd_create(name, flags | MemfdFlags::NOEXEC_SEAL) {
         // Kernels before 6.3 do not know the flag; some later ones are set up to insist on it.
         Err(Errno::INVAL) => Ok(memfd_create(name, flags)?),
-        answer => Ok(answer?),
+        result => Ok(result?),
     }
 }
 
@@ -239,7 +239,7 @@ impl Memory for Mapped {
         self.base.cast()
     }
 
-    fn give_back(&mut self, range: Range<usize>) -> bool {
+    fn release(&mut self, range: Range<usize>) -> bool {
         // SAFETY: the caller's range lies in this mapping, and `&mut self` stands for its contents.
         unsafe { self.remove(range) }.is_ok()
     }
@@ -254,7 +254,7 @@ impl Memory for Mapped {
 impl Drop for Mapped {
     fn drop(&mut self) {
         // SAFETY: the range is this mapping's own, and no reference into it outlives its owner.
-        let answer = unsafe { munmap(self.base.as_ptr(), self.bytes) };
-        debug_assert!(answer.is_ok(), "unmapping a whole mapping cannot fail");
+        let result = unsafe { munmap(self.base.as_ptr(), self.bytes) };
+        debug_assert!(result.is_ok(), "unmapping a whole mapping cannot fail");
     }
 }

@@ -14,37 +14,37 @@ use plurix_wire::PAGE_BYTES;
 use rustix::mm::{MapFlags, MprotectFlags, mprotect};
 
 use super::{Mapped, anonymous, read_write};
-use crate::sys::{Memory, Serve, Trap};
+use crate::sys::{FaultCallback, Memory, Trap};
 
 /// What runs in the thread that has a signal.
 type Handler = extern "C" fn(c_int, *mut siginfo_t, *mut c_void);
 
 /// Who is asked.
-static SERVE: OnceLock<Serve> = OnceLock::new();
+static CALLBACK: OnceLock<FaultCallback> = OnceLock::new();
 /// What handled each signal before.
-static BEFORE_SEGMENT: OnceLock<sigaction> = OnceLock::new();
-static BEFORE_BUS: OnceLock<sigaction> = OnceLock::new();
+static PREVIOUS_SIGSEGV: OnceLock<sigaction> = OnceLock::new();
+static PREVIOUS_SIGBUS: OnceLock<sigaction> = OnceLock::new();
 
-/// See [`crate::sys::catch_faults`].
-pub(in crate::sys) fn catch_faults(serve: Serve) -> io::Result<()> {
-    SERVE.get_or_init(|| serve);
-    install(libc::SIGSEGV, &BEFORE_SEGMENT)?;
-    install(libc::SIGBUS, &BEFORE_BUS)
+/// See [`crate::sys::install_fault_handler`].
+pub(in crate::sys) fn install_fault_handler(callback: FaultCallback) -> io::Result<()> {
+    CALLBACK.get_or_init(|| callback);
+    install(libc::SIGSEGV, &PREVIOUS_SIGSEGV)?;
+    install(libc::SIGBUS, &PREVIOUS_SIGBUS)
 }
 
-fn install(signal: c_int, before: &OnceLock<sigaction>) -> io::Result<()> {
-    if before.get().is_some() {
+fn install(signal: c_int, previous: &OnceLock<sigaction>) -> io::Result<()> {
+    if previous.get().is_some() {
         return Ok(());
     }
     // Kept before the handler can run, which needs it.
-    let old = exchange(signal, None)?;
-    before.get_or_init(|| old);
-    exchange(signal, Some(&action_of(on_fault))).map(drop)
+    let old = swap_action(signal, None)?;
+    previous.get_or_init(|| old);
+    swap_action(signal, Some(&action_for(on_fault))).map(drop)
 }
 
 /// Runs `handler` on the thread's alternate stack. Not deferred: the protocol runs in the handler, and a fault
 /// of its own must not hang.
-pub(super) fn action_of(handler: Handler) -> sigaction {
+pub(super) fn action_for(handler: Handler) -> sigaction {
     let mut action = default_action();
     action.sa_sigaction = handler as usize;
     action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK | libc::SA_NODEFER;
@@ -57,7 +57,7 @@ fn default_action() -> sigaction {
 }
 
 /// Sets what handles `signal`, if anything is given; returns what did so before.
-pub(super) fn exchange(signal: c_int, action: Option<&sigaction>) -> io::Result<sigaction> {
+pub(super) fn swap_action(signal: c_int, action: Option<&sigaction>) -> io::Result<sigaction> {
     let mut old = default_action();
     let new = action.map_or(ptr::null(), ptr::from_ref);
     // SAFETY: both point to actions, or `new` to nothing, which sets nothing.
@@ -70,31 +70,31 @@ pub(super) fn exchange(signal: c_int, action: Option<&sigaction>) -> io::Result<
 /// Runs in the thread that faulted, on its alternate stack if it has one.
 extern "C" fn on_fault(signal: c_int, info: *mut siginfo_t, context: *mut c_void) {
     // SAFETY: only tells where this thread's error number is.
-    let error_number = unsafe { libc::__errno_location() };
+    let errno = unsafe { libc::__errno_location() };
     // SAFETY: it is this thread's own, at an address that stays.
-    let before = unsafe { error_number.read() };
+    let saved_errno = unsafe { errno.read() };
     // SAFETY: the kernel passes what SA_SIGINFO promises.
-    let info_given = unsafe { &*info };
-    if !is_served(signal, info_given, context) {
-        pass_on(signal, info, context);
+    let siginfo = unsafe { &*info };
+    if !try_handle(signal, siginfo, context) {
+        forward_signal(signal, info, context);
     }
     // SAFETY: as above.
-    unsafe { error_number.write(before) };
+    unsafe { errno.write(saved_errno) };
 }
 
-fn is_served(signal: c_int, info: &siginfo_t, context: *mut c_void) -> bool {
+fn try_handle(signal: c_int, info: &siginfo_t, context: *mut c_void) -> bool {
     let trap = match (signal, info.si_code) {
         // SEGV_MAPERR and SEGV_ACCERR; others are of no page, and what somebody sent is no fault.
-        (libc::SIGSEGV, 1 | 2) => Trap::Segment,
+        (libc::SIGSEGV, 1 | 2) => Trap::Segv,
         (libc::SIGBUS, libc::BUS_ADRERR) => Trap::Bus,
         _ => return false,
     };
-    let Some(serve) = SERVE.get() else {
+    let Some(callback) = CALLBACK.get() else {
         return false;
     };
     // SAFETY: faults at addresses carry one.
     let address = unsafe { info.si_addr() }.addr();
-    serve(trap, address, is_store(context.cast()))
+    callback(trap, address, is_store(context.cast()))
 }
 
 /// Whether the access was a store: bit 1 of the page fault's error code.
@@ -141,16 +141,16 @@ fn is_store(_context: *mut ucontext_t) -> Option<bool> {
 }
 
 /// Does what would have been done without this handler.
-fn pass_on(signal: c_int, info: *mut siginfo_t, context: *mut c_void) {
-    let before = match signal {
-        libc::SIGSEGV => BEFORE_SEGMENT.get(),
-        _ => BEFORE_BUS.get(),
+fn forward_signal(signal: c_int, info: *mut siginfo_t, context: *mut c_void) {
+    let previous = match signal {
+        libc::SIGSEGV => PREVIOUS_SIGSEGV.get(),
+        _ => PREVIOUS_SIGBUS.get(),
     };
-    let handler = before.map_or(libc::SIG_DFL, |action| action.sa_sigaction);
+    let handler = previous.map_or(libc::SIG_DFL, |action| action.sa_sigaction);
     if handler == libc::SIG_DFL || handler == libc::SIG_IGN {
         // The instruction faults again and ends the process, as the kernel does even where such a
         // fault is ignored.
-        let _ = exchange(signal, Some(&default_action()));
+        let _ = swap_action(signal, Some(&default_action()));
         // SAFETY: the kernel passes what SA_SIGINFO promises.
         let code = unsafe { (*info).si_code };
         if code <= 0 && handler == libc::SIG_DFL {
@@ -158,7 +158,7 @@ fn pass_on(signal: c_int, info: *mut siginfo_t, context: *mut c_void) {
             // SAFETY: raises a signal in this thread.
             unsafe { libc::raise(signal) };
         }
-    } else if before.is_some_and(|action| action.sa_flags & libc::SA_SIGINFO != 0) {
+    } else if previous.is_some_and(|action| action.sa_flags & libc::SA_SIGINFO != 0) {
         // SAFETY: who installed it with this flag gave a function of this type.
         let handler = unsafe { mem::transmute::<usize, Handler>(handler) };
         handler(signal, info, context);
@@ -172,7 +172,7 @@ fn pass_on(signal: c_int, info: *mut siginfo_t, context: *mut c_void) {
 /// A stack for the handlers of the thread that installed it, until it is dropped there. Its lowest
 /// page is closed, so that too deep a handler ends the process and damages nothing.
 pub(crate) struct AlternateStack {
-    before: stack_t,
+    previous: stack_t,
     _memory: Mapped,
 }
 
@@ -188,7 +188,7 @@ impl AlternateStack {
             ss_size: bytes,
         };
         Ok(Self {
-            before: alternate_stack(&stack)?,
+            previous: swap_alternate_stack(&stack)?,
             _memory: memory,
         })
     }
@@ -196,24 +196,24 @@ impl AlternateStack {
 
 impl Drop for AlternateStack {
     fn drop(&mut self) {
-        let answer = alternate_stack(&self.before);
+        let result = swap_alternate_stack(&self.previous);
         assert!(
-            answer.is_ok(),
+            result.is_ok(),
             "a thread cannot give back the stack that it runs on"
         );
     }
 }
 
 /// Sets this thread's alternate stack; returns the one before.
-fn alternate_stack(stack: &stack_t) -> io::Result<stack_t> {
-    let mut before = stack_t {
+fn swap_alternate_stack(stack: &stack_t) -> io::Result<stack_t> {
+    let mut previous = stack_t {
         ss_sp: ptr::null_mut(),
         ss_flags: libc::SS_DISABLE,
         ss_size: 0,
     };
     // SAFETY: what is set is no stack, or memory that stays until another one is set.
-    match unsafe { libc::sigaltstack(stack, &mut before) } {
-        0 => Ok(before),
+    match unsafe { libc::sigaltstack(stack, &mut previous) } {
+        0 => Ok(previous),
         _ => Err(io::Error::last_os_error()),
     }
 }

@@ -31,9 +31,9 @@ use rustix::io::Errno;
 use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
 use rustix::mm::{Advice, UserfaultfdFlags, madvise, userfaultfd};
 
-use super::{Mapped, Program, map_twice, read_write};
-use crate::sys::{Gate, Memory};
-use crate::view::{Access, Addresses};
+use super::{AppMapping, Mapped, map_twice, read_write};
+use crate::sys::{AccessControl, Memory};
+use crate::view::{Access, FixedAddresses};
 
 const USER_MODE_ONLY: UserfaultfdFlags = UserfaultfdFlags::from_bits_retain(1);
 
@@ -52,7 +52,7 @@ const WRITEPROTECT_WP: u64 = 1;
 
 const UFFDIO_API: Opcode = opcode::read_write::<Handshake>(0xaa, 0x3f);
 const UFFDIO_REGISTER: Opcode = opcode::read_write::<Register>(0xaa, 0);
-const UFFDIO_UNREGISTER: Opcode = opcode::read::<Bytes>(0xaa, 1);
+const UFFDIO_UNREGISTER: Opcode = opcode::read::<UffdRange>(0xaa, 1);
 const UFFDIO_COPY: Opcode = opcode::read_write::<Copy>(0xaa, 3);
 const UFFDIO_ZEROPAGE: Opcode = opcode::read_write::<Continue>(0xaa, 4);
 const UFFDIO_WRITEPROTECT: Opcode = opcode::read_write::<WriteProtect>(0xaa, 6);
@@ -69,7 +69,7 @@ struct Handshake {
 /// `struct uffdio_range`.
 #[repr(C)]
 #[derive(Clone, Copy)]
-struct Bytes {
+struct UffdRange {
     start: u64,
     length: u64,
 }
@@ -77,7 +77,7 @@ struct Bytes {
 /// `struct uffdio_register`.
 #[repr(C)]
 struct Register {
-    range: Bytes,
+    range: UffdRange,
     mode: u64,
     ioctls: u64,
 }
@@ -85,7 +85,7 @@ struct Register {
 /// `struct uffdio_writeprotect`.
 #[repr(C)]
 struct WriteProtect {
-    range: Bytes,
+    range: UffdRange,
     mode: u64,
 }
 
@@ -103,7 +103,7 @@ struct Copy {
 /// `struct uffdio_continue`, and `struct uffdio_zeropage`.
 #[repr(C)]
 struct Continue {
-    range: Bytes,
+    range: UffdRange,
     mode: u64,
     /// Answer: bytes mapped, or an error's number, negative.
     mapped: i64,
@@ -112,16 +112,16 @@ struct Continue {
 /// See the module's text.
 pub(super) struct Userfault {
     descriptor: OwnedFd,
-    program: Program,
+    app: AppMapping,
     alias: Mapped,
     bytes: usize,
 }
 
 impl Userfault {
-    pub(super) fn new(bytes: usize, wanted: Option<&Addresses>) -> io::Result<Self> {
+    pub(super) fn new(bytes: usize, placement: Option<&FixedAddresses>) -> io::Result<Self> {
         let flags = USER_MODE_ONLY | UserfaultfdFlags::CLOEXEC | UserfaultfdFlags::NONBLOCK;
         // SAFETY: what the descriptor can do to memory is done below, to our own mapping alone.
-        let descriptor = unsafe { userfaultfd(flags) }.map_err(named("userfaultfd"))?;
+        let descriptor = unsafe { userfaultfd(flags) }.map_err(with_call_name("userfaultfd"))?;
         let mut handshake = Handshake {
             api: API,
             features: FEATURE_SIGBUS
@@ -133,20 +133,22 @@ impl Userfault {
         // SAFETY: this is the type of the argument, which the kernel reads and fills.
         let argument = unsafe { Updater::<UFFDIO_API, _>::new(&mut handshake) };
         // SAFETY: the call only agrees on features.
-        unsafe { ioctl(&descriptor, argument) }.map_err(named("UFFDIO_API"))?;
-        let (program, alias) = map_twice(bytes, read_write(), wanted)?;
-        let gate = Self {
+        unsafe { ioctl(&descriptor, argument) }.map_err(with_call_name("UFFDIO_API"))?;
+        let (app, alias) = map_twice(bytes, read_write(), placement)?;
+        let backend = Self {
             descriptor,
-            program,
+            app,
             alias,
             bytes,
         };
-        gate.register().map_err(named("UFFDIO_REGISTER"))?;
-        Ok(gate)
+        backend
+            .register()
+            .map_err(with_call_name("UFFDIO_REGISTER"))?;
+        Ok(backend)
     }
 
     fn register(&self) -> Result<(), Errno> {
-        for mapped in self.program.mapped(0..self.bytes) {
+        for mapped in self.app.mapped_ranges(0..self.bytes) {
             let mut register = Register {
                 range: self.addresses(mapped),
                 mode: REGISTER_MISSING | REGISTER_WP | REGISTER_MINOR,
@@ -160,16 +162,16 @@ impl Userfault {
         Ok(())
     }
 
-    fn addresses(&self, range: Range<usize>) -> Bytes {
-        Bytes {
-            start: self.program.pointer(range.start).addr() as u64,
+    fn addresses(&self, range: Range<usize>) -> UffdRange {
+        UffdRange {
+            start: self.app.pointer(range.start).addr() as u64,
             length: range.len() as u64,
         }
     }
 
-    /// Maps the pages of `range`, which are closed; where `may_be_open`, those that are not stay as
+    /// Maps the pages of `range`, which are closed; where `skip_mapped`, those that are not stay as
     /// they are. Returns how many system calls that took.
-    fn admit(&self, range: Range<usize>, mode: u64, may_be_open: bool) -> io::Result<u64> {
+    fn map_existing(&self, range: Range<usize>, mode: u64, skip_mapped: bool) -> io::Result<u64> {
         let (mut at, mut calls, mut touched) = (range.start, 0, None);
         while at < range.end {
             let mut page = Continue {
@@ -180,19 +182,19 @@ impl Userfault {
             // SAFETY: this is the type of the argument, which the kernel reads and fills.
             let argument = unsafe { Updater::<UFFDIO_CONTINUE, _>::new(&mut page) };
             // SAFETY: the range lies in our mapping, and gets the bytes that the memfd has.
-            let answer = unsafe { ioctl(&self.descriptor, argument) };
+            let result = unsafe { ioctl(&self.descriptor, argument) };
             calls += 1;
-            match answer {
+            match result {
                 Ok(()) => break,
                 // A part was mapped; or nothing, because the mapping was just being changed.
                 Err(Errno::AGAIN) => at += usize::try_from(page.mapped).unwrap_or(0),
-                Err(Errno::EXIST) if may_be_open => at += PAGE_BYTES,
+                Err(Errno::EXIST) if skip_mapped => at += PAGE_BYTES,
                 // The memfd never had this page; now it has it, zeroed.
                 Err(Errno::FAULT) if touched != Some(at) => {
                     self.touch(at);
                     touched = Some(at);
                 }
-                Err(error) => return Err(named("UFFDIO_CONTINUE")(error)),
+                Err(error) => return Err(with_call_name("UFFDIO_CONTINUE")(error)),
             }
         }
         Ok(calls)
@@ -208,13 +210,13 @@ impl Userfault {
         // SAFETY: this is the type of the argument, which the kernel reads and fills.
         let argument = unsafe { Updater::<UFFDIO_ZEROPAGE, _>::new(&mut pages) };
         // SAFETY: the range lies in our mapping, and pages that are there already are refused.
-        let answer = unsafe { ioctl(&self.descriptor, argument) };
-        (pages.mapped, answer)
+        let result = unsafe { ioctl(&self.descriptor, argument) };
+        (pages.mapped, result)
     }
 
     /// Maps pages with these bytes; returns as [`map_zeros`](Self::map_zeros).
     fn map_copies(&self, range: Range<usize>, bytes: &[u8], mode: u64) -> (i64, Result<(), Errno>) {
-        let Bytes { start, length } = self.addresses(range);
+        let UffdRange { start, length } = self.addresses(range);
         let mut pages = Copy {
             target: start,
             source: bytes.as_ptr().addr() as u64,
@@ -226,8 +228,8 @@ impl Userfault {
         let argument = unsafe { Updater::<UFFDIO_COPY, _>::new(&mut pages) };
         // SAFETY: the range lies in our mapping, and pages that are there already are refused; the
         // kernel reads no more than `bytes`.
-        let answer = unsafe { ioctl(&self.descriptor, argument) };
-        (pages.copied, answer)
+        let result = unsafe { ioctl(&self.descriptor, argument) };
+        (pages.copied, result)
     }
 
     fn touch(&self, at: usize) {
@@ -239,7 +241,7 @@ impl Userfault {
     /// The kernel takes the mark off and leaves the entries of the page table read-only, so that the
     /// first store to each page would trap once more, into the kernel alone. All at once is cheaper.
     fn make_writable(&self, range: Range<usize>) {
-        let start = self.program.pointer(range.start);
+        let start = self.app.pointer(range.start);
         // SAFETY: the range lies in our mapping; no byte changes. Kernels before 5.14 do not know
         // how, and pages that were taken from the mapping are passed over: those trap.
         let _ = unsafe { madvise(start, range.len(), Advice::LinuxPopulateWrite) };
@@ -255,38 +257,38 @@ impl Userfault {
             // SAFETY: this is the type of the argument, which the kernel reads.
             let argument = unsafe { Updater::<UFFDIO_WRITEPROTECT, _>::new(&mut pages) };
             // SAFETY: the range lies in our mapping; protection changes no byte.
-            let answer = unsafe { ioctl(&self.descriptor, argument) };
+            let result = unsafe { ioctl(&self.descriptor, argument) };
             calls += 1;
-            match answer {
+            match result {
                 Ok(()) => return Ok(calls),
                 // The mapping was just being changed, so that nothing was done.
                 Err(Errno::AGAIN) => {}
-                Err(error) => return Err(named("UFFDIO_WRITEPROTECT")(error)),
+                Err(error) => return Err(with_call_name("UFFDIO_WRITEPROTECT")(error)),
             }
         }
     }
 }
 
-impl Gate for Userfault {
+impl AccessControl for Userfault {
     fn bases(&self) -> [NonNull<u8>; 2] {
-        [self.program.base(), self.alias.base()]
+        [self.app.base(), self.alias.base()]
     }
 
-    fn is_uniform(&self) -> bool {
+    fn supports_mixed_access(&self) -> bool {
         false
     }
 
-    fn change(&self, range: Range<usize>, from: Access, to: Access) -> io::Result<u64> {
+    fn set_access(&self, range: Range<usize>, from: Access, to: Access) -> io::Result<u64> {
         match (from, to) {
             (_, Access::None) => {
-                let start = self.program.pointer(range.start);
+                let start = self.app.pointer(range.start);
                 // SAFETY: the range lies in our mapping; of a shared one this drops the entries of
                 // the page table, and the bytes stay in the memfd.
                 unsafe { madvise(start, range.len(), Advice::LinuxDontNeed) }?;
                 Ok(1)
             }
-            (Access::None, Access::Read) => self.admit(range, CONTINUE_WP, false),
-            (Access::None, Access::Write) => self.admit(range, 0, false),
+            (Access::None, Access::Read) => self.map_existing(range, CONTINUE_WP, false),
+            (Access::None, Access::Write) => self.map_existing(range, 0, false),
             (_, Access::Read) => self.write_protect(range, WRITEPROTECT_WP),
             (_, Access::Write) => {
                 let calls = self.write_protect(range.clone(), 0)?;
@@ -296,11 +298,11 @@ impl Gate for Userfault {
         }
     }
 
-    fn bring(&self, range: Range<usize>, bytes: &[u8], access: Access) -> (usize, u64) {
+    fn fill_and_map(&self, range: Range<usize>, bytes: &[u8], access: Access) -> (usize, u64) {
         let (mut done, mut calls) = (0, 0);
         while done < range.len() {
             let rest = range.start + done..range.end;
-            let (mapped, answer) = match (access, bytes.is_empty()) {
+            let (mapped, result) = match (access, bytes.is_empty()) {
                 (Access::Write, true) => self.map_zeros(rest),
                 (Access::Write, false) => self.map_copies(rest, &bytes[done..], 0),
                 (Access::Read, false) => self.map_copies(rest, &bytes[done..], COPY_WP),
@@ -308,7 +310,7 @@ impl Gate for Userfault {
                 (Access::Read, true) | (Access::None, _) => break,
             };
             calls += 1;
-            match answer {
+            match result {
                 Ok(()) => done = range.len(),
                 // A part was mapped; or nothing, because the mapping was just being changed.
                 Err(Errno::AGAIN) => done += usize::try_from(mapped).unwrap_or(0),
@@ -319,31 +321,32 @@ impl Gate for Userfault {
         (done, calls)
     }
 
-    fn renew(&self, range: Range<usize>, access: Access) -> io::Result<()> {
+    fn remap(&self, range: Range<usize>, access: Access) -> io::Result<()> {
         match access {
             Access::None => Ok(()),
-            Access::Read => self.admit(range, CONTINUE_WP, true).map(drop),
+            Access::Read => self.map_existing(range, CONTINUE_WP, true).map(drop),
             Access::Write => {
-                self.admit(range.clone(), 0, true)?;
+                self.map_existing(range.clone(), 0, true)?;
                 // A page that was there may have kept a mark, if the kernel once stopped half-way.
                 self.write_protect(range, 0).map(drop)
             }
         }
     }
 
-    fn adopt(&self, memory: &OwnedFd) -> io::Result<()> {
-        self.program.replace(memory, read_write())?;
+    fn attach(&self, memory: &OwnedFd) -> io::Result<()> {
+        self.app.replace(memory, read_write())?;
         self.alias.replace(memory, 0, read_write())?;
-        self.register().map_err(named("UFFDIO_REGISTER"))
+        self.register().map_err(with_call_name("UFFDIO_REGISTER"))
     }
 
-    fn open(&self) -> io::Result<()> {
-        for mapped in self.program.mapped(0..self.bytes) {
+    fn unprotect_all(&self) -> io::Result<()> {
+        for mapped in self.app.mapped_ranges(0..self.bytes) {
             let mut range = self.addresses(mapped);
             // SAFETY: this is the type of the argument, which the kernel reads.
             let argument = unsafe { Updater::<UFFDIO_UNREGISTER, _>::new(&mut range) };
             // SAFETY: the range is our own mapping, which becomes an ordinary one.
-            unsafe { ioctl(&self.descriptor, argument) }.map_err(named("UFFDIO_UNREGISTER"))?;
+            unsafe { ioctl(&self.descriptor, argument) }
+                .map_err(with_call_name("UFFDIO_UNREGISTER"))?;
         }
         Ok(())
     }
@@ -355,7 +358,7 @@ impl Gate for Userfault {
 }
 
 /// Says which call failed, and keeps the kind of its failure.
-fn named(call: &'static str) -> impl Fn(Errno) -> io::Error {
+fn with_call_name(call: &'static str) -> impl Fn(Errno) -> io::Error {
     move |error| {
         let error = io::Error::from(error);
         io::Error::new(error.kind(), format!("{call}: {error}"))

@@ -16,36 +16,36 @@ use super::*;
 /// with the pages behind it that belong to one run.
 pub(super) struct Station {
     pub(super) view: Mutex<View>,
-    asked: Mutex<Vec<(u32, Access)>>,
-    run: u32,
+    faults: Mutex<Vec<(u32, Access)>>,
+    block_pages: u32,
 }
 
 /// What the view calls; it does not keep the station.
-struct Behind(Weak<Station>);
+struct StationHandler(Weak<Station>);
 
-impl Faults for Behind {
-    fn fault(&self, page: PageNumber, wants: Access) {
+impl FaultHandler for StationHandler {
+    fn fault(&self, page: PageNumber, required: Access) {
         let Some(station) = self.0.upgrade() else {
             return;
         };
         let mut view = station.view.lock().unwrap();
-        if view.access(page) >= wants {
+        if view.access(page) >= required {
             return;
         }
-        station.asked.lock().unwrap().push((page.0, wants));
-        let first = PageNumber(page.0 / station.run * station.run);
-        let run = PageRun::new(first, station.run);
+        station.faults.lock().unwrap().push((page.0, required));
+        let first = PageNumber(page.0 / station.block_pages * station.block_pages);
+        let range = PageRange::new(first, station.block_pages);
         let bytes = |page: PageNumber| [page.0 as u8; PAGE_BYTES];
-        if run.pages().all(|page| view.access(page) == Access::None) {
-            let bytes: Vec<u8> = run.pages().flat_map(bytes).collect();
-            view.bring(run, &bytes, wants).unwrap();
+        if range.pages().all(|page| view.access(page) == Access::None) {
+            let bytes: Vec<u8> = range.pages().flat_map(bytes).collect();
+            view.fill_and_map(range, &bytes, required).unwrap();
         } else {
-            let closed = |page: &PageNumber| view.access(*page) == Access::None;
-            let closed: Vec<PageNumber> = run.pages().filter(closed).collect();
-            for page in closed {
+            let is_inaccessible = |page: &PageNumber| view.access(*page) == Access::None;
+            let inaccessible: Vec<PageNumber> = range.pages().filter(is_inaccessible).collect();
+            for page in inaccessible {
                 view.fill(page, Some(&bytes(page)));
             }
-            view.set_access(run, wants).unwrap();
+            view.set_access(range, required).unwrap();
         }
         // What the callback leaves behind must not be seen by the program.
         let _ = rustix::io::read(std::fs::File::open("/").unwrap(), &mut [0]);
@@ -53,20 +53,21 @@ impl Faults for Behind {
 }
 
 impl Station {
-    pub(super) fn new(mut view: View, run: u32) -> Arc<Self> {
+    pub(super) fn new(mut view: View, block_pages: u32) -> Arc<Self> {
         Arc::new_cyclic(|weak| {
-            view.on_fault(Arc::new(Behind(weak.clone()))).unwrap();
+            view.set_fault_handler(Arc::new(StationHandler(weak.clone())))
+                .unwrap();
             Self {
                 view: Mutex::new(view),
-                asked: Mutex::default(),
-                run,
+                faults: Mutex::default(),
+                block_pages,
             }
         })
     }
 
     fn set(&self, page: u32, access: Access) {
-        let run = PageRun::new(PageNumber(page), 1);
-        self.view.lock().unwrap().set_access(run, access).unwrap();
+        let range = PageRange::new(PageNumber(page), 1);
+        self.view.lock().unwrap().set_access(range, access).unwrap();
     }
 
     /// Has the next store to `page` ask.
@@ -82,19 +83,19 @@ impl Station {
         self.view.lock().unwrap().handle()
     }
 
-    fn asked(&self) -> Vec<(u32, Access)> {
-        std::mem::take(&mut self.asked.lock().unwrap())
+    fn take_faults(&self) -> Vec<(u32, Access)> {
+        std::mem::take(&mut self.faults.lock().unwrap())
     }
 }
 
-pub(super) fn stations(run: u32) -> Vec<Arc<Station>> {
+pub(super) fn stations(block_pages: u32) -> Vec<Arc<Station>> {
     let views = native_views(bytes_in_pages(PAGES)).into_iter();
-    views.map(|view| Station::new(view, run)).collect()
+    views.map(|view| Station::new(view, block_pages)).collect()
 }
 
 /// Runs `program` by every mechanism, where page faults are served.
-fn in_each(run: u32, program: impl Fn(&Station, &ViewHandle)) {
-    for station in stations(run) {
+fn for_each_mechanism(block_pages: u32, program: impl Fn(&Station, &ViewHandle)) {
+    for station in stations(block_pages) {
         let handle = station.handle();
         with_fault_stack(|| program(&station, &handle)).unwrap();
     }
@@ -111,10 +112,10 @@ fn write(handle: &ViewHandle, offset: u64, value: u8) {
 }
 
 #[test]
-fn an_absent_page_is_asked_for_once() {
-    in_each(1, |station, handle| {
+fn absent_page_faults_once() {
+    for_each_mechanism(1, |station, handle| {
         assert!(is_full_of(handle, 5, 5) && is_full_of(handle, 5, 5));
-        assert_eq!(station.asked(), [(5, Access::Read)]);
+        assert_eq!(station.take_faults(), [(5, Access::Read)]);
         assert_eq!(
             station.view.lock().unwrap().access(PageNumber(5)),
             Access::Read
@@ -123,33 +124,36 @@ fn an_absent_page_is_asked_for_once() {
 }
 
 #[test]
-fn a_store_asks_to_write_whether_the_page_is_here_or_not() {
-    in_each(1, |station, handle| {
+fn store_requests_write_access_for_any_page() {
+    for_each_mechanism(1, |station, handle| {
         assert!(is_full_of(handle, 5, 5));
         write(handle, 5 * 4096 + 1, 9);
         write(handle, 5 * 4096 + 2, 9);
         write(handle, 7 * 4096, 9);
         let write = Access::Write;
-        assert_eq!(station.asked(), [(5, Access::Read), (5, write), (7, write)]);
+        assert_eq!(
+            station.take_faults(),
+            [(5, Access::Read), (5, write), (7, write)]
+        );
         assert_eq!(page_of(&station.view.lock().unwrap(), 5)[..4], [5, 9, 9, 5]);
     });
 }
 
 #[test]
-fn a_run_is_asked_for_once() {
-    in_each(16, |station, handle| {
+fn multi_page_block_faults_once() {
+    for_each_mechanism(16, |station, handle| {
         assert!((16..32).all(|page| is_full_of(handle, page, page as u8)));
-        assert_eq!(station.asked(), [(16, Access::Read)]);
+        assert_eq!(station.take_faults(), [(16, Access::Read)]);
         (16..32)
             .rev()
             .for_each(|page| write(handle, page * 4096, 1));
-        assert_eq!(station.asked(), [(31, Access::Write)]);
+        assert_eq!(station.take_faults(), [(31, Access::Write)]);
     });
 }
 
 #[test]
-fn a_page_that_was_dropped_is_asked_for_again() {
-    in_each(1, |station, handle| {
+fn invalidated_page_faults_again() {
+    for_each_mechanism(1, |station, handle| {
         for _ in 0..3 {
             assert!(is_full_of(handle, 3, 3));
             write(handle, 3 * 4096, 9);
@@ -157,54 +161,54 @@ fn a_page_that_was_dropped_is_asked_for_again() {
             write(handle, 3 * 4096, 8);
             station.set(3, Access::None);
             let write = (3, Access::Write);
-            assert_eq!(station.asked(), [(3, Access::Read), write, write]);
+            assert_eq!(station.take_faults(), [(3, Access::Read), write, write]);
         }
     });
 }
 
 #[test]
-fn a_page_that_the_kernel_took_comes_back_unasked() {
-    in_each(1, |station, handle| {
+fn page_unmapped_by_kernel_is_remapped_without_handler() {
+    for_each_mechanism(1, |station, handle| {
         for access in [Access::Read, Access::Write] {
             assert!(is_full_of(handle, 3, 3));
             station.set(3, access);
-            station.asked();
+            station.take_faults();
             if station.view.lock().unwrap().mechanism() == Mechanism::Userfault {
                 let view = station.view.lock().unwrap();
-                let taken = bytes_of(3..4);
+                let unmapped = byte_range(3..4);
                 view.inner
                     .memory
-                    .gate()
-                    .change(taken, access, Access::None)
+                    .access_control()
+                    .set_access(unmapped, access, Access::None)
                     .unwrap();
             }
             assert!(is_full_of(handle, 3, 3));
-            assert_eq!(station.asked(), []);
+            assert_eq!(station.take_faults(), []);
             write(handle, 3 * 4096, 3);
-            let still_to_ask = usize::from(access == Access::Read);
-            assert_eq!(station.asked().len(), still_to_ask);
+            let expected_faults = usize::from(access == Access::Read);
+            assert_eq!(station.take_faults().len(), expected_faults);
         }
     });
 }
 
 #[test]
-fn the_programs_error_number_survives_a_fault() {
-    in_each(1, |station, handle| {
+fn errno_is_preserved_across_fault() {
+    for_each_mechanism(1, |station, handle| {
         let slice = handle.slice::<u8>(4096, 1).unwrap();
         // SAFETY: only tells where this thread's error number is.
-        let number = unsafe { libc::__errno_location() };
+        let errno = unsafe { libc::__errno_location() };
         // SAFETY: it is this thread's own.
-        unsafe { number.write(77) };
+        unsafe { errno.write(77) };
         let byte = slice[0];
         // SAFETY: as above.
-        assert_eq!((byte, unsafe { number.read() }), (1, 77));
-        assert_eq!(station.asked().len(), 1);
+        assert_eq!((byte, unsafe { errno.read() }), (1, 77));
+        assert_eq!(station.take_faults().len(), 1);
     });
 }
 
 #[test]
-fn files_and_sockets_reach_slices_whose_pages_are_closed() {
-    in_each(1, |_, handle| {
+fn file_and_socket_io_works_on_protected_pages() {
+    for_each_mechanism(1, |_, handle| {
         let length = 7 * 4096;
         let mut file = tempfile::tempfile().unwrap();
         let source = handle.slice::<u8>(4096 + 5, length).unwrap();
@@ -235,29 +239,29 @@ fn files_and_sockets_reach_slices_whose_pages_are_closed() {
 }
 
 #[test]
-fn a_buffer_that_nobody_can_reach_is_refused_as_ever() {
+fn invalid_buffer_still_fails_with_efault() {
     let _stations = stations(1);
     let (reader, writer) = io::pipe().unwrap();
     for descriptor in [reader.as_raw_fd(), writer.as_raw_fd()] {
-        let nowhere = std::ptr::without_provenance_mut(16);
-        let answer = match descriptor == writer.as_raw_fd() {
+        let invalid_address = std::ptr::without_provenance_mut(16);
+        let result = match descriptor == writer.as_raw_fd() {
             true => {
                 // SAFETY: the kernel refuses the address.
-                unsafe { libc::write(descriptor, nowhere, 8) }
+                unsafe { libc::write(descriptor, invalid_address, 8) }
             }
             false => {
                 (&writer).write_all(b"12").unwrap();
                 // SAFETY: as above.
-                unsafe { libc::read(descriptor, nowhere, 8) }
+                unsafe { libc::read(descriptor, invalid_address, 8) }
             }
         };
         let error = io::Error::last_os_error();
-        assert_eq!((answer, error.raw_os_error()), (-1, Some(libc::EFAULT)));
+        assert_eq!((result, error.raw_os_error()), (-1, Some(libc::EFAULT)));
     }
 }
 
 #[test]
-fn a_system_call_past_the_c_library_is_refused_what_is_closed() {
+fn raw_system_call_on_protected_page_fails_with_efault() {
     for station in stations(1) {
         let handle = station.handle();
         let (reader, writer) = rustix::pipe::pipe().unwrap();
@@ -274,7 +278,7 @@ fn a_system_call_past_the_c_library_is_refused_what_is_closed() {
 }
 
 #[test]
-fn several_threads_work_in_several_views_at_a_time() {
+fn threads_fault_concurrently_in_several_views() {
     const THREADS: u64 = 4;
     let stations: Vec<_> = (0..3).flat_map(|_| stations(4)).collect();
     thread::scope(|scope| {
@@ -309,26 +313,30 @@ fn several_threads_work_in_several_views_at_a_time() {
 
 /// Never answers, until it is told to.
 #[derive(Default)]
-struct Silent {
-    asked: Mutex<bool>,
-    told: Mutex<bool>,
+struct BlockingHandler {
+    entered: Mutex<bool>,
+    released: Mutex<bool>,
     changed: Condvar,
 }
 
-impl Faults for Silent {
-    fn fault(&self, _page: PageNumber, _wants: Access) {
-        *self.asked.lock().unwrap() = true;
+impl FaultHandler for BlockingHandler {
+    fn fault(&self, _page: PageNumber, _required: Access) {
+        *self.entered.lock().unwrap() = true;
         self.changed.notify_all();
-        let told = self.told.lock().unwrap();
-        drop(self.changed.wait_while(told, |told| !*told).unwrap());
+        let released = self.released.lock().unwrap();
+        drop(
+            self.changed
+                .wait_while(released, |released| !*released)
+                .unwrap(),
+        );
     }
 }
 
 #[test]
-fn who_waits_goes_on_when_the_view_is_abandoned() {
+fn blocked_thread_resumes_when_view_is_abandoned() {
     for mut view in native_views(bytes_in_pages(PAGES)) {
-        let silent = Arc::new(Silent::default());
-        view.on_fault(silent.clone()).unwrap();
+        let handler = Arc::new(BlockingHandler::default());
+        view.set_fault_handler(handler.clone()).unwrap();
         let handle = view.handle();
         let program = thread::spawn(move || {
             with_fault_stack(|| {
@@ -338,26 +346,31 @@ fn who_waits_goes_on_when_the_view_is_abandoned() {
             })
             .unwrap()
         });
-        let asked = silent.asked.lock().unwrap();
-        drop(silent.changed.wait_while(asked, |asked| !*asked).unwrap());
+        let entered = handler.entered.lock().unwrap();
+        drop(
+            handler
+                .changed
+                .wait_while(entered, |asked| !*asked)
+                .unwrap(),
+        );
         view.abandon().unwrap();
-        *silent.told.lock().unwrap() = true;
-        silent.changed.notify_all();
+        *handler.released.lock().unwrap() = true;
+        handler.changed.notify_all();
         assert_eq!(program.join().unwrap(), 0);
     }
 }
 
 #[test]
-fn views_are_dropped_while_others_fault() {
+fn view_can_be_dropped_during_concurrent_faults() {
     const ROUNDS: usize = 200;
     for round in 0..ROUNDS {
         for station in stations(1) {
-            let (begun, wait) = mpsc::channel();
+            let (started, wait) = mpsc::channel();
             let programs = [0, 1].map(|thread| {
-                let (handle, begun) = (station.handle(), begun.clone());
+                let (handle, started) = (station.handle(), started.clone());
                 thread::spawn(move || {
                     let work = || {
-                        begun.send(()).unwrap();
+                        started.send(()).unwrap();
                         for page in 0..PAGES {
                             write(&handle, page * 4096 + thread, 1);
                         }

@@ -1,20 +1,20 @@
 //! The rules of a view, one example each, by every mechanism that this machine has. What needs page
-//! faults is in [`faults`], what ends the process in [`deaths`].
+//! faults is in [`faults`], what ends the process in [`subprocess`].
 
-#[cfg(all(target_os = "linux", not(miri)))]
-mod deaths;
+mod borrows;
 #[cfg(all(target_os = "linux", not(miri)))]
 mod faults;
-mod lent;
 #[cfg(all(target_os = "linux", not(miri)))]
-mod placed;
+mod fixed_addresses;
 #[cfg(all(target_os = "linux", not(miri)))]
 mod races;
+#[cfg(all(target_os = "linux", not(miri)))]
+mod subprocess;
 
 use plurix_wire::{Diffs, DiffsBuilder};
 
 use super::*;
-use crate::lending::Exclusive;
+use crate::borrows::Exclusive;
 use crate::testing::assert_panics;
 
 const PAGES: u64 = 64;
@@ -31,15 +31,15 @@ fn native_views(bytes: u64) -> Vec<View> {
     if cfg!(any(not(target_os = "linux"), miri)) {
         return Vec::new();
     }
-    let mechanisms = [Mechanism::Userfault, Mechanism::Protection];
+    let mechanisms = [Mechanism::Userfault, Mechanism::Mprotect];
     let views = mechanisms.into_iter().filter_map(|mechanism| {
         let view = View::reserve(bytes, Some(mechanism));
-        let refused = |error: &Error| {
-            let why = std::error::Error::source(error).map(ToString::to_string);
-            let why = why.unwrap_or_default();
-            plurix_skip::skip("page-faults", format!("no view by {mechanism}: {why}"));
+        let report_skip = |error: &Error| {
+            let reason = std::error::Error::source(error).map(ToString::to_string);
+            let reason = reason.unwrap_or_default();
+            plurix_skip::skip("page-faults", format!("no view by {mechanism}: {reason}"));
         };
-        view.inspect_err(refused).ok()
+        view.inspect_err(report_skip).ok()
     });
     views.collect()
 }
@@ -53,7 +53,7 @@ fn bytes_in_pages(pages: u64) -> u64 {
 }
 
 /// Fills a page and opens it.
-fn put(view: &mut View, page: u32, bytes: Option<&PageBytes>, access: Access) {
+fn fill_page(view: &mut View, page: u32, bytes: Option<&PageBytes>, access: Access) {
     view.fill(PageNumber(page), bytes);
     view.set_access(PageNumber(page).into(), access).unwrap();
 }
@@ -66,7 +66,7 @@ fn diff_of(view: &mut View, page: u32) -> Diffs {
 
 fn page_of(view: &View, page: u32) -> PageBytes {
     let mut bytes = [0xee; PAGE_BYTES];
-    view.copy_out(PageNumber(page), &mut bytes);
+    view.read_page(PageNumber(page), &mut bytes);
     bytes
 }
 
@@ -86,7 +86,7 @@ fn store(view: &View, offset: u64, bytes: &[u8]) {
 }
 
 #[test]
-fn a_view_may_go_to_another_thread_and_its_handle_to_several() {
+fn view_and_handle_are_send_and_sync() {
     fn send<T: Send>() {}
     fn sync<T: Sync>() {}
     send::<View>();
@@ -97,7 +97,7 @@ fn a_view_may_go_to_another_thread_and_its_handle_to_several() {
 }
 
 #[test]
-fn a_size_is_rounded_to_whole_pages_and_all_of_it_is_closed() {
+fn new_view_is_page_rounded_and_inaccessible() {
     for bytes in [0, 1, 4096] {
         for view in views(bytes) {
             assert_eq!(view.len(), 4096);
@@ -108,10 +108,10 @@ fn a_size_is_rounded_to_whole_pages_and_all_of_it_is_closed() {
 
 #[test]
 #[cfg_attr(miri, ignore = "there is no address space to spare")]
-fn a_large_view_costs_nothing() {
+fn terabyte_view_is_allocated_lazily() {
     for mut view in native_views(1 << 40) {
         let last = (view.len() / 4096 - 1) as u32;
-        put(&mut view, last, Some(&[7; PAGE_BYTES]), Access::Read);
+        fill_page(&mut view, last, Some(&[7; PAGE_BYTES]), Access::Read);
         let handle = view.handle();
         let slice = handle.slice::<u64>(view.len() - 8, 1).unwrap();
         assert_eq!(slice[0], 0x0707_0707_0707_0707);
@@ -121,47 +121,47 @@ fn a_large_view_costs_nothing() {
 }
 
 #[test]
-fn the_best_mechanism_is_taken_unless_one_is_asked_for() {
+fn best_mechanism_is_selected_by_default() {
     let view = View::reserve(1, None).unwrap();
     let works = |mechanism| View::reserve(1, Some(mechanism)).is_ok();
-    let best = [Mechanism::Userfault, Mechanism::Protection];
+    let best = [Mechanism::Userfault, Mechanism::Mprotect];
     let best = best.into_iter().find(|&mechanism| works(mechanism));
     assert_eq!(view.mechanism(), best.unwrap_or(Mechanism::Emulated));
-    let without = view.mechanism() == Mechanism::Protection;
-    assert_eq!(view.why_not_userfault().is_some(), without);
+    let fell_back = view.mechanism() == Mechanism::Mprotect;
+    assert_eq!(view.fallback_reason().is_some(), fell_back);
 }
 
 #[test]
-fn a_page_that_is_expected_stays_as_it_is() {
+fn warm_cache_leaves_page_unchanged() {
     for mut view in views(bytes_in_pages(PAGES)) {
         // One that never had memory, and one that has bytes from before.
-        put(&mut view, 1, Some(&[7; PAGE_BYTES]), Access::Read);
+        fill_page(&mut view, 1, Some(&[7; PAGE_BYTES]), Access::Read);
         view.set_access(PageNumber(1).into(), Access::None).unwrap();
         for (page, before) in [(0, 0), (1, 7)] {
-            view.expect(PageNumber(page));
+            view.warm_cache(PageNumber(page));
             assert_eq!(view.access(PageNumber(page)), Access::None);
             assert_eq!(page_of(&view, page), [before; PAGE_BYTES]);
-            put(&mut view, page, Some(&[9; PAGE_BYTES]), Access::Read);
+            fill_page(&mut view, page, Some(&[9; PAGE_BYTES]), Access::Read);
             assert_eq!(page_of(&view, page), [9; PAGE_BYTES]);
         }
     }
 }
 
 #[test]
-fn stores_are_shut_out_of_scattered_pages_at_once() {
+fn scattered_pages_are_write_protected_in_one_call() {
     for mut view in views(bytes_in_pages(PAGES)) {
-        let run = PageRun::new(PageNumber(3), 16);
-        for page in run.pages() {
+        let range = PageRange::new(PageNumber(3), 16);
+        for page in range.pages() {
             let access = match page.0 % 3 {
                 0 => Access::Write,
                 _ => Access::Read,
             };
-            put(&mut view, page.0, Some(&[page.0 as u8; PAGE_BYTES]), access);
+            fill_page(&mut view, page.0, Some(&[page.0 as u8; PAGE_BYTES]), access);
         }
         let before = view.system_calls();
-        view.set_access(run, Access::Read).unwrap();
+        view.set_access(range, Access::Read).unwrap();
         assert!(view.system_calls() - before <= 1, "{}", view.mechanism());
-        assert!(run.pages().all(|page| view.access(page) == Access::Read));
+        assert!(range.pages().all(|page| view.access(page) == Access::Read));
         // A page between that is closed stays out of it.
         view.set_access(PageNumber(3).into(), Access::Write)
             .unwrap();
@@ -169,18 +169,18 @@ fn stores_are_shut_out_of_scattered_pages_at_once() {
             .unwrap();
         view.set_access(PageNumber(4).into(), Access::None).unwrap();
         view.set_access(PageNumber(3).into(), Access::Read).unwrap();
-        view.set_access(PageRun::new(PageNumber(3), 3), Access::Read)
+        view.set_access(PageRange::new(PageNumber(3), 3), Access::Read)
             .unwrap();
         assert!(is_numbered(&view));
     }
 }
 
 #[test]
-fn what_is_stored_in_place_of_the_program_differs_from_the_twin() {
+fn store_on_behalf_of_application_appears_in_diff() {
     for mut view in views(bytes_in_pages(PAGES)) {
         let page = PageNumber(3);
         view.fill(page, Some(&[7; PAGE_BYTES]));
-        view.keep_twin(page);
+        view.create_twin(page);
         let mut expected = [7; PAGE_BYTES];
         for bytes in [1..2, 60..200, 4090..PAGE_BYTES] {
             view.store(page, bytes.start, &[9; PAGE_BYTES][bytes.clone()]);
@@ -197,10 +197,11 @@ fn what_is_stored_in_place_of_the_program_differs_from_the_twin() {
 }
 
 #[test]
-fn a_run_is_changed_as_a_whole() {
+fn set_access_changes_whole_range() {
     for mut view in views(bytes_in_pages(PAGES)) {
-        let run = PageRun::new(PageNumber(3), 16);
-        run.pages()
+        let range = PageRange::new(PageNumber(3), 16);
+        range
+            .pages()
             .for_each(|page| view.fill(page, Some(&[page.0 as u8; PAGE_BYTES])));
         for access in [
             Access::Read,
@@ -210,10 +211,10 @@ fn a_run_is_changed_as_a_whole() {
             Access::Write,
         ] {
             let before = view.system_calls();
-            view.set_access(run, access).unwrap();
-            view.set_access(run, access).unwrap();
+            view.set_access(range, access).unwrap();
+            view.set_access(range, access).unwrap();
             assert!(view.system_calls() - before <= 2, "{}", view.mechanism());
-            assert!(run.pages().all(|page| view.access(page) == access));
+            assert!(range.pages().all(|page| view.access(page) == access));
         }
         assert_eq!(view.access(PageNumber(2)), Access::None);
         assert_eq!(view.access(PageNumber(19)), Access::None);
@@ -222,7 +223,7 @@ fn a_run_is_changed_as_a_whole() {
 }
 
 #[test]
-fn a_run_of_mixed_pages_becomes_uniform() {
+fn set_access_makes_mixed_range_uniform() {
     for mut view in views(bytes_in_pages(PAGES)) {
         for access in [Access::None, Access::Read, Access::Write] {
             for page in 0..12 {
@@ -230,9 +231,9 @@ fn a_run_of_mixed_pages_becomes_uniform() {
                 let mixed = mixed[page as usize % 4];
                 view.set_access(PageNumber(page).into(), mixed).unwrap();
             }
-            let run = PageRun::new(PageNumber(1), 10);
-            view.set_access(run, access).unwrap();
-            assert!(run.pages().all(|page| view.access(page) == access));
+            let range = PageRange::new(PageNumber(1), 10);
+            view.set_access(range, access).unwrap();
+            assert!(range.pages().all(|page| view.access(page) == access));
             assert_eq!(view.access(PageNumber(0)), Access::Read);
             assert_eq!(view.access(PageNumber(11)), Access::Write);
         }
@@ -240,29 +241,29 @@ fn a_run_of_mixed_pages_becomes_uniform() {
 }
 
 #[test]
-fn stores_survive_while_a_page_is_closed() {
+fn contents_survive_while_page_is_inaccessible() {
     for mut view in views(bytes_in_pages(PAGES)) {
-        put(&mut view, 2, Some(&[1; PAGE_BYTES]), Access::Write);
+        fill_page(&mut view, 2, Some(&[1; PAGE_BYTES]), Access::Write);
         store(&view, 2 * 4096 + 5, &[9, 9]);
         for access in [Access::Read, Access::None] {
             view.set_access(PageNumber(2).into(), access).unwrap();
             assert_eq!(page_of(&view, 2)[4..8], [1, 9, 9, 1]);
         }
-        put(&mut view, 2, None, Access::Read);
+        fill_page(&mut view, 2, None, Access::Read);
         assert_eq!(page_of(&view, 2), [0; PAGE_BYTES]);
     }
 }
 
 #[test]
-fn what_was_discarded_is_zero() {
+fn discarded_pages_are_zeroed() {
     for mut view in views(bytes_in_pages(PAGES)) {
-        let run = PageRun::new(PageNumber(1), 2);
+        let range = PageRange::new(PageNumber(1), 2);
         for page in 1..3 {
-            put(&mut view, page, Some(&[1; PAGE_BYTES]), Access::Write);
+            fill_page(&mut view, page, Some(&[1; PAGE_BYTES]), Access::Write);
         }
-        view.set_access(run, Access::None).unwrap();
-        view.discard(run);
-        view.set_access(run, Access::Read).unwrap();
+        view.set_access(range, Access::None).unwrap();
+        view.discard(range);
+        view.set_access(range, Access::Read).unwrap();
         let handle = view.handle();
         assert!(
             handle
@@ -275,8 +276,8 @@ fn what_was_discarded_is_zero() {
 }
 
 #[test]
-fn pages_are_brought_whatever_memory_they_have() {
-    let run = PageRun::new(PageNumber(2), 8);
+fn fill_and_map_handles_allocated_and_unallocated_pages() {
+    let range = PageRange::new(PageNumber(2), 8);
     for mut view in views(bytes_in_pages(PAGES)) {
         for (round, access) in [Access::Read, Access::Write, Access::None]
             .into_iter()
@@ -284,13 +285,13 @@ fn pages_are_brought_whatever_memory_they_have() {
             .take(12)
             .enumerate()
         {
-            let bytes: Vec<u8> = run
+            let bytes: Vec<u8> = range
                 .pages()
                 .flat_map(|page| [page.0 as u8 + round as u8; PAGE_BYTES])
                 .take(if round % 4 == 0 { 0 } else { usize::MAX })
                 .collect();
-            view.bring(run, &bytes, access).unwrap();
-            for (at, page) in run.pages().enumerate() {
+            view.fill_and_map(range, &bytes, access).unwrap();
+            for (at, page) in range.pages().enumerate() {
                 assert_eq!(view.access(page), access);
                 let expected = bytes.chunks(PAGE_BYTES).nth(at);
                 assert_eq!(page_of(&view, page.0)[..], *expected.unwrap_or(&[0; 4096]));
@@ -309,9 +310,9 @@ fn pages_are_brought_whatever_memory_they_have() {
                 store(&view, 5 * 4096 + 7, &[1, 2]);
                 assert_eq!(page_of(&view, 5)[7..9], [1, 2]);
             }
-            view.set_access(run, Access::None).unwrap();
+            view.set_access(range, Access::None).unwrap();
             // Then some pages have memory, of which one was never filled.
-            view.discard(PageRun::new(PageNumber(4), 1 + round as u32 % 6));
+            view.discard(PageRange::new(PageNumber(4), 1 + round as u32 % 6));
             view.set_access(PageNumber(7).into(), Access::Read).unwrap();
             view.set_access(PageNumber(7).into(), Access::None).unwrap();
         }
@@ -319,19 +320,19 @@ fn pages_are_brought_whatever_memory_they_have() {
 }
 
 #[test]
-fn pages_without_memory_are_brought_by_one_system_call() {
+fn unallocated_pages_are_filled_and_mapped_in_one_call() {
     for mut view in views(bytes_in_pages(PAGES)) {
         for (first, bytes) in [(0, Vec::new()), (16, vec![5; 16 * PAGE_BYTES])] {
             let before = view.system_calls();
-            let run = PageRun::new(PageNumber(first), 16);
-            view.bring(run, &bytes, Access::Write).unwrap();
+            let range = PageRange::new(PageNumber(first), 16);
+            view.fill_and_map(range, &bytes, Access::Write).unwrap();
             assert!(view.system_calls() - before <= 1, "{}", view.mechanism());
         }
     }
 }
 
 #[test]
-fn bytes_of_two_stations_merge_in_one_page() {
+fn diffs_from_two_stations_merge_in_one_page() {
     let stations = views(bytes_in_pages(PAGES))
         .into_iter()
         .zip(views(bytes_in_pages(PAGES)));
@@ -339,7 +340,7 @@ fn bytes_of_two_stations_merge_in_one_page() {
         for view in [&mut home, &mut other] {
             view.fill(PageNumber(4), Some(&[1; PAGE_BYTES]));
             view.set_access(PageNumber(4).into(), Access::Read).unwrap();
-            view.keep_twin(PageNumber(4));
+            view.create_twin(PageNumber(4));
             view.set_access(PageNumber(4).into(), Access::Write)
                 .unwrap();
         }
@@ -351,16 +352,16 @@ fn bytes_of_two_stations_merge_in_one_page() {
         other
             .set_access(PageNumber(4).into(), Access::Read)
             .unwrap();
-        let theirs = diff_of(&mut other, 4);
+        let remote_diff = diff_of(&mut other, 4);
         other.drop_twin(PageNumber(4));
         assert!(!other.has_twin(PageNumber(4)));
-        home.apply(&theirs.pages().next().unwrap());
+        home.apply(&remote_diff.pages().next().unwrap());
 
         home.set_access(PageNumber(4).into(), Access::Read).unwrap();
-        let ours = diff_of(&mut home, 4);
-        let changed: usize = ours.pages().map(|page| page.changed_bytes()).sum();
+        let home_diff = diff_of(&mut home, 4);
+        let changed: usize = home_diff.pages().map(|page| page.changed_bytes()).sum();
         assert_eq!(changed, 1, "bytes of others must not come back as ours");
-        other.apply(&ours.pages().next().unwrap());
+        other.apply(&home_diff.pages().next().unwrap());
 
         let mut expected = [1; PAGE_BYTES];
         expected[8..11].copy_from_slice(&[2, 3, 4]);
@@ -370,11 +371,11 @@ fn bytes_of_two_stations_merge_in_one_page() {
 }
 
 #[test]
-fn a_page_that_is_its_twin_has_no_difference() {
+fn unchanged_page_has_empty_diff() {
     for mut view in views(bytes_in_pages(PAGES)) {
-        put(&mut view, 0, Some(&[1; PAGE_BYTES]), Access::Read);
+        fill_page(&mut view, 0, Some(&[1; PAGE_BYTES]), Access::Read);
         for _ in 0..3 {
-            view.keep_twin(PageNumber(0));
+            view.create_twin(PageNumber(0));
             assert!(diff_of(&mut view, 0).is_empty());
             view.drop_twin(PageNumber(0));
         }
@@ -382,29 +383,29 @@ fn a_page_that_is_its_twin_has_no_difference() {
 }
 
 #[test]
-fn copies_stay_as_they_were_while_anybody_has_them() {
+fn pooled_buffers_are_not_reused_while_referenced() {
     for mut view in views(bytes_in_pages(PAGES)) {
-        let mut kept = Vec::new();
+        let mut retained = Vec::new();
         for round in 0..20 {
-            let run = PageRun::new(PageNumber(round % 5), 1 + 7 * (u32::from(round as u8) % 9));
-            let bytes = vec![round as u8; run.count as usize * PAGE_BYTES];
-            view.bring(run, &bytes, Access::Read).unwrap();
-            let copy = view.copy_run(run);
+            let range = PageRange::new(PageNumber(round % 5), 1 + 7 * (u32::from(round as u8) % 9));
+            let bytes = vec![round as u8; range.count as usize * PAGE_BYTES];
+            view.fill_and_map(range, &bytes, Access::Read).unwrap();
+            let copy = view.copy_range(range);
             assert_eq!(copy, bytes);
-            kept.extend((round % 2 == 0).then_some((copy, bytes)));
-            view.set_access(run, Access::None).unwrap();
+            retained.extend((round % 2 == 0).then_some((copy, bytes)));
+            view.set_access(range, Access::None).unwrap();
         }
-        assert!(kept.iter().all(|(copy, bytes)| copy == bytes));
+        assert!(retained.iter().all(|(copy, bytes)| copy == bytes));
         // They may outlive the view.
         drop(view);
-        assert!(kept.iter().all(|(copy, bytes)| copy == bytes));
+        assert!(retained.iter().all(|(copy, bytes)| copy == bytes));
     }
 }
 
 #[test]
-fn an_abandoned_view_is_open() {
+fn abandoned_view_is_fully_accessible() {
     for mut view in views(bytes_in_pages(PAGES)) {
-        put(&mut view, 1, Some(&[1; PAGE_BYTES]), Access::Read);
+        fill_page(&mut view, 1, Some(&[1; PAGE_BYTES]), Access::Read);
         view.abandon().unwrap();
         view.abandon().unwrap();
         assert!(view.is_abandoned() && view.handle().is_abandoned());
@@ -420,17 +421,21 @@ fn an_abandoned_view_is_open() {
 }
 
 #[test]
-fn a_breach_of_the_rules_is_named() {
-    let (page, run) = (PageNumber(0), PageRun::new(PageNumber(0), 2));
-    let [mut open, mut twin] = [4096; 2].map(emulated);
-    put(&mut open, 0, None, Access::Read);
-    assert_panics("is open", || open.fill(page, None));
-    twin.keep_twin(page);
+fn precondition_violations_panic_with_message() {
+    let (page, range) = (PageNumber(0), PageRange::new(PageNumber(0), 2));
+    let [mut readable, mut twin] = [4096; 2].map(emulated);
+    fill_page(&mut readable, 0, None, Access::Read);
+    assert_panics("is open", || readable.fill(page, None));
+    twin.create_twin(page);
     assert_panics("has a twin", || twin.fill(page, None));
     twin.set_access(page.into(), Access::Write).unwrap();
     assert_panics("protect it first", || diff_of(&mut twin, 0));
-    assert_panics("leave the view", || open.set_access(run, Access::Read));
+    assert_panics("leave the view", || {
+        readable.set_access(range, Access::Read)
+    });
     let mut large = emulated(bytes_in_pages(PAGES));
-    let few = [0; PAGE_BYTES];
-    assert_panics("have other bytes", || large.bring(run, &few, Access::Read));
+    let one_page = [0; PAGE_BYTES];
+    assert_panics("have other bytes", || {
+        large.fill_and_map(range, &one_page, Access::Read)
+    });
 }

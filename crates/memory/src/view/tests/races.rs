@@ -9,7 +9,7 @@ use super::*;
 
 /// Increments the byte at `at` of the program's side.
 fn increment(handle: &ViewHandle, at: usize) {
-    let byte = handle.raw(at);
+    let byte = handle.raw_pointer(at);
     // SAFETY: the byte lies in the view, which lives as long as the handle; no reference stands for
     // it, and this thread alone stores to it.
     let old = unsafe { byte.read_volatile() };
@@ -18,18 +18,18 @@ fn increment(handle: &ViewHandle, at: usize) {
 }
 
 #[test]
-fn no_store_is_lost_between_the_copy_and_the_protection() {
+fn no_store_is_lost_between_write_protect_and_copy() {
     const PROTECTIONS: usize = 2_000;
     for station in stations(1) {
         let mut mirror = emulated(bytes_in_pages(PAGES));
         let handle = station.handle();
         let shared = Arc::clone(&station.view.lock().unwrap().inner);
-        let is_over = AtomicBool::new(false);
+        let stop = AtomicBool::new(false);
         let stores = thread::scope(|scope| {
             let program = scope.spawn(|| {
                 let work = || {
                     let mut stores = 0_usize;
-                    while !is_over.load(Ordering::Relaxed) {
+                    while !stop.load(Ordering::Relaxed) {
                         increment(&handle, 4096 + stores % PAGE_BYTES);
                         stores += 1;
                     }
@@ -53,9 +53,9 @@ fn no_store_is_lost_between_the_copy_and_the_protection() {
                     mirror.fill(PageNumber(1), Some(&before));
                 }
                 assert!(page_of(&view, 1) == before, "a store passed the protection");
-                view.keep_twin(PageNumber(1));
+                view.create_twin(PageNumber(1));
             }
-            is_over.store(true, Ordering::Relaxed);
+            stop.store(true, Ordering::Relaxed);
             program.join().unwrap()
         });
         let mut view = station.view.lock().unwrap();
@@ -76,21 +76,21 @@ fn no_store_is_lost_between_the_copy_and_the_protection() {
 }
 
 #[test]
-fn the_bytes_of_others_are_stored_and_none_beside_them() {
+fn applying_diff_preserves_concurrent_adjacent_stores() {
     const ROUNDS: usize = 20_000;
     for mut view in native_views(bytes_in_pages(PAGES)) {
-        put(&mut view, 0, None, Access::Write);
+        fill_page(&mut view, 0, None, Access::Write);
         let handle = view.handle();
         for patcher in Patcher::available() {
             view.patcher = patcher;
             view.set_access(PageNumber(0).into(), Access::None).unwrap();
-            put(&mut view, 0, None, Access::Write);
-            let is_over = AtomicBool::new(false);
+            fill_page(&mut view, 0, None, Access::Write);
+            let stop = AtomicBool::new(false);
             let passes = thread::scope(|scope| {
                 // Odd bytes of the first word are the program's, the others come from elsewhere.
                 let program = scope.spawn(|| {
                     let mut passes = 0_usize;
-                    while !is_over.load(Ordering::Relaxed) {
+                    while !stop.load(Ordering::Relaxed) {
                         [1, 3, 5, 7]
                             .into_iter()
                             .for_each(|at| increment(&handle, at));
@@ -100,16 +100,19 @@ fn the_bytes_of_others_are_stored_and_none_beside_them() {
                 });
                 for round in 0..ROUNDS {
                     let mut builder = DiffsBuilder::new();
-                    builder.push_line(PageNumber(0), 0, !0xaa, &[round as u8; 64]);
+                    builder.push_cache_line(PageNumber(0), 0, !0xaa, &[round as u8; 64]);
                     let diffs = builder.finish();
                     diffs.pages().for_each(|page| view.apply(&page));
                 }
-                is_over.store(true, Ordering::Relaxed);
+                stop.store(true, Ordering::Relaxed);
                 program.join().unwrap()
             });
             let page = page_of(&view, 0);
-            let (ours, last) = (passes as u8, (ROUNDS - 1) as u8);
-            assert_eq!(page[..8], [last, ours, last, ours, last, ours, last, ours]);
+            let (local, last) = (passes as u8, (ROUNDS - 1) as u8);
+            assert_eq!(
+                page[..8],
+                [last, local, last, local, last, local, last, local]
+            );
             assert!(page[8..64].iter().all(|&byte| byte == last));
             assert!(page[64..].iter().all(|&byte| byte == 0));
         }

@@ -5,8 +5,8 @@ use std::cmp::Ordering;
 use zerocopy::FromZeros as _;
 
 use super::node::{Branch, Node};
-use super::path::{Path, Way};
-use super::{Anchor, HeapBTreeMap, STRIPES, WHAT, is_copy};
+use super::path::{Descent, Path};
+use super::{HeapBTreeMap, RootInfo, STRIPES, WHAT, is_same_key};
 use crate::collections::OrderedKey;
 use crate::error::{OrCorrupt as _, Result};
 use crate::plain::Plain;
@@ -24,12 +24,12 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         for (key, value) in entries {
             let path = match last.take() {
                 Some(path) => path,
-                None => self.path(tx, Way::Last)?,
+                None => self.path(tx, Descent::Last)?,
             };
-            match self.position_behind(tx, &path, key)? {
+            match self.append_position(tx, &path, key)? {
                 Some(position) => {
-                    let had_room = self.add(tx, &path, position, key, value)?;
-                    last = had_room.then_some(path);
+                    let path_is_valid = self.add(tx, &path, position, key, value)?;
+                    last = path_is_valid.then_some(path);
                 }
                 None => drop(self.insert(tx, key, value)?),
             }
@@ -38,16 +38,16 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
     }
 
     /// Where in the last leaf `key` belongs if it is behind all keys.
-    fn position_behind(
+    fn append_position(
         self,
         tx: &Transaction<'_>,
         path: &Path,
         key: K::Query<'_>,
     ) -> Result<Option<usize>> {
         let leaf = path.leaf::<K, V>();
-        let head = leaf.head(tx, 0)?;
+        let head = leaf.header(tx, 0)?;
         let Some(last) = head.count().checked_sub(1) else {
-            return Ok((path.top == 0).then_some(0));
+            return Ok((path.root_level == 0).then_some(0));
         };
         let order = leaf.key(tx, head, last)?.compare(tx, key)?;
         Ok((order == Ordering::Less).then_some(last + 1))
@@ -56,11 +56,11 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
     /// Removes all entries and frees their memory. O(n).
     pub fn clear(self, tx: &mut Transaction<'_>) -> Result<()> {
         self.free_all(tx)?;
-        let root = Node::<K, V>::make(tx, 0, 0, &[])?;
-        let anchor = tx.get_mut(self.anchor_at())?;
-        (anchor.root, anchor.level) = (root.at, 0);
+        let root = Node::<K, V>::create(tx, 0, 0, &[])?;
+        let anchor = tx.get_mut(self.root_info_ptr())?;
+        (anchor.root, anchor.level) = (root.offset, 0);
         for stripe in 0..STRIPES {
-            *tx.get_mut(self.count_at(stripe))? = 0;
+            *tx.get_mut(self.count_ptr(stripe))? = 0;
         }
         Ok(())
     }
@@ -69,7 +69,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
     pub fn destroy(self, tx: &mut Transaction<'_>) -> Result<()> {
         self.free_all(tx)?;
         // A handle that is left over somewhere is told that there is no map any more.
-        *tx.get_mut(self.anchor_at())? = Anchor::new_zeroed();
+        *tx.get_mut(self.root_info_ptr())? = RootInfo::new_zeroed();
         tx.free(self.inner()).or_corrupt(WHAT)
     }
 
@@ -83,15 +83,15 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
 /// entry may share.
 fn free_tree<K: OrderedKey, V: Plain>(
     tx: &mut Transaction<'_>,
-    at: u64,
+    offset: u64,
     level: u8,
     separator: Option<K>,
 ) -> Result<()> {
     if level == 0 {
-        return free_leaf::<K, V>(tx, Node::new(at), separator);
+        return free_leaf::<K, V>(tx, Node::new(offset), separator);
     }
-    let node = Branch::<K>::new(at);
-    let head = *node.head(tx, level)?;
+    let node = Branch::<K>::new(offset);
+    let head = *node.header(tx, level)?;
     let children = node.entries(tx, &head, 0)?;
     // The node goes first: of one that is met twice, the second time tells.
     node.free(tx)?;
@@ -107,13 +107,15 @@ fn free_leaf<K: OrderedKey, V: Plain>(
     leaf: Node<K, V>,
     separator: Option<K>,
 ) -> Result<()> {
-    let head = *leaf.head(tx, 0)?;
+    let head = *leaf.header(tx, 0)?;
     let mut keys = Vec::with_capacity(head.count() + 1);
     for position in 0..head.count() {
         keys.push(*leaf.key(tx, &head, position)?);
     }
     if let Some(separator) = separator
-        && !keys.first().is_some_and(|first| is_copy(first, &separator))
+        && !keys
+            .first()
+            .is_some_and(|first| is_same_key(first, &separator))
     {
         keys.push(separator);
     }

@@ -16,11 +16,11 @@
 //! the copy in the inner node keeps the memory until it goes itself. A copy is told by its bytes.
 
 mod bulk;
-mod change;
-mod merge;
+mod insert;
 mod node;
 mod path;
 mod range;
+mod remove;
 
 pub use range::BTreeRange;
 
@@ -40,13 +40,13 @@ const STRIPES: usize = 8;
 #[crate::plain]
 #[repr(C, align(64))]
 struct Inner {
-    anchor: Anchor,
+    root_info: RootInfo,
     counts: [[u64; 8]; STRIPES],
 }
 
 /// The header's first line.
 #[crate::plain]
-struct Anchor {
+struct RootInfo {
     fingerprint: u64,
     root: u64,
     level: u64,
@@ -98,27 +98,33 @@ handle!(
 impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
     /// An empty map.
     pub fn create(tx: &mut Transaction<'_>) -> Result<Self> {
-        let root = Node::<K, V>::make(tx, 0, 0, &[])?;
-        let anchor = Anchor {
+        let root = Node::<K, V>::create(tx, 0, 0, &[])?;
+        let anchor = RootInfo {
             fingerprint: Self::FINGERPRINT,
-            root: root.at,
+            root: root.offset,
             level: 0,
             unused: [0; 5],
         };
         let counts = [[0; 8]; STRIPES];
-        Self::make(tx, Inner { anchor, counts })
+        Self::make(
+            tx,
+            Inner {
+                root_info: anchor,
+                counts,
+            },
+        )
     }
 
     /// How many entries there are. O(1), but it conflicts with whoever adds or removes one.
     ///
     /// # Errors
-    /// [`LayoutDiffers`](crate::ErrorKind::LayoutDiffers) if this is no map from `K` to `V`,
+    /// [`LayoutMismatch`](crate::ErrorKind::LayoutMismatch) if this is no map from `K` to `V`,
     /// [`Corrupt`](crate::ErrorKind::Corrupt) if it is damaged, and as [`Transaction::get`].
     pub fn len(self, tx: &Transaction<'_>) -> Result<u64> {
-        self.anchor(tx)?;
+        self.root_info(tx)?;
         let mut sum = 0u64;
         for stripe in 0..STRIPES {
-            sum = sum.wrapping_add(*tx.get(self.count_at(stripe))?);
+            sum = sum.wrapping_add(*tx.get(self.count_ptr(stripe))?);
         }
         Ok(sum)
     }
@@ -131,7 +137,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
     /// The value of `key`.
     #[inline]
     pub fn get<'t>(self, tx: &'t Transaction<'_>, key: K::Query<'_>) -> Result<Option<&'t V>> {
-        let value = self.ptr(tx, key)?;
+        let value = self.value_ptr(tx, key)?;
         value.map(|at| tx.get(at).or_corrupt(WHAT)).transpose()
     }
 
@@ -141,19 +147,19 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         tx: &'t mut Transaction<'_>,
         key: K::Query<'_>,
     ) -> Result<Option<&'t mut V>> {
-        let value = self.ptr(tx, key)?;
+        let value = self.value_ptr(tx, key)?;
         value.map(|at| tx.get_mut(at).or_corrupt(WHAT)).transpose()
     }
 
     /// Whether `key` is there. Does not read its value.
     pub fn contains(self, tx: &Transaction<'_>, key: K::Query<'_>) -> Result<bool> {
-        Ok(self.ptr(tx, key)?.is_some())
+        Ok(self.value_ptr(tx, key)?.is_some())
     }
 
     /// Where the value of `key` is until the transaction, or another one, adds or removes a key.
-    fn ptr(self, tx: &Transaction<'_>, key: K::Query<'_>) -> Result<Option<Ptr<V>>> {
-        let leaf = self.leaf_of(tx, key)?;
-        let head = leaf.head(tx, 0)?;
+    fn value_ptr(self, tx: &Transaction<'_>, key: K::Query<'_>) -> Result<Option<Ptr<V>>> {
+        let leaf = self.find_leaf(tx, key)?;
+        let head = leaf.header(tx, 0)?;
         match leaf.search(tx, head, key)? {
             Ok(position) => leaf.value(head, position).map(Some),
             Err(_) => Ok(None),
@@ -171,30 +177,30 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
     }
 
     #[inline]
-    fn anchor<'t>(self, tx: &'t Transaction<'_>) -> Result<&'t Anchor> {
-        let anchor = tx.get(self.anchor_at())?;
+    fn root_info<'t>(self, tx: &'t Transaction<'_>) -> Result<&'t RootInfo> {
+        let anchor = tx.get(self.root_info_ptr())?;
         check_fingerprint(anchor.fingerprint, Self::FINGERPRINT, WHAT)?;
         Ok(anchor)
     }
 
-    fn anchor_at(self) -> Ptr<Anchor> {
+    fn root_info_ptr(self) -> Ptr<RootInfo> {
         Ptr::at(self.0)
     }
 
-    fn count_at(self, stripe: usize) -> Ptr<u64> {
-        let within = size_of::<Anchor>() + stripe * size_of::<[u64; 8]>();
+    fn count_ptr(self, stripe: usize) -> Ptr<u64> {
+        let within = size_of::<RootInfo>() + stripe * size_of::<[u64; 8]>();
         Ptr::at(self.0.saturating_add(within as u64))
     }
 
     /// Counts entries that were added, or removed if it is negative.
-    fn count(self, tx: &mut Transaction<'_>, added: i64) -> Result<()> {
-        let count = tx.get_mut(self.count_at(tx.begun.arena % STRIPES))?;
-        *count = count.wrapping_add_signed(added);
+    fn adjust_len(self, tx: &mut Transaction<'_>, delta: i64) -> Result<()> {
+        let count = tx.get_mut(self.count_ptr(tx.start.arena % STRIPES))?;
+        *count = count.wrapping_add_signed(delta);
         Ok(())
     }
 }
 
 /// Whether two keys are one, which shares its memory.
-fn is_copy<K: OrderedKey>(a: &K, b: &K) -> bool {
+fn is_same_key<K: OrderedKey>(a: &K, b: &K) -> bool {
     a.as_bytes() == b.as_bytes()
 }

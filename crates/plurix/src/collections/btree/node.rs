@@ -22,7 +22,7 @@ use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
 /// Slots that the order has room for.
-const ORDER: usize = 50;
+const SLOTS_MAX: usize = 50;
 /// A node is no longer than this if it then has so many slots: a size class of the allocator, and a
 /// page. One of larger entries is as long as it must be.
 const SIZES: [(usize, usize); 2] = [(1344, 16), (4096, 8)];
@@ -32,26 +32,26 @@ const SLOTS_MIN: usize = 8;
 /// The first line of a node.
 #[crate::plain]
 #[repr(C, align(64))]
-pub(super) struct Head {
+pub(super) struct NodeHeader {
     /// Of a leaf, the next one; of an inner node, the child for what is before its first key.
     pub(super) link: u64,
     /// Tells a node from what else may be there.
-    check: u32,
+    magic: u32,
     /// Zero of leaves.
     level: u8,
     count: u8,
     /// The slots of the entries in order.
-    order: [u8; ORDER],
+    order: [u8; SLOTS_MAX],
 }
 
-impl Head {
+impl NodeHeader {
     pub(super) fn count(&self) -> usize {
         usize::from(self.count)
     }
 
     /// The slots that have entries, in order.
     fn slots(&self) -> &[u8] {
-        &self.order[..self.count().min(ORDER)]
+        &self.order[..self.count().min(SLOTS_MAX)]
     }
 
     /// The first slot that has none.
@@ -65,7 +65,7 @@ impl Head {
 /// A node at an offset; of an inner one, `V` is the offset of a child.
 #[derive(Clone, Copy)]
 pub(super) struct Node<K, V> {
-    pub(super) at: u64,
+    pub(super) offset: u64,
     entry: PhantomData<fn() -> (K, V)>,
 }
 
@@ -82,7 +82,7 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         assert!(align_of::<K>() <= LINE_BYTES && align_of::<V>() <= LINE_BYTES);
         let (mut found, mut size) = (0, 0);
         while size < SIZES.len() && found == 0 {
-            let mut slots = ORDER;
+            let mut slots = SLOTS_MAX;
             while slots > 0 && Self::bytes_of(slots) > SIZES[size].0 {
                 slots -= 1;
             }
@@ -94,48 +94,48 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         if found == 0 { SLOTS_MIN } else { found }
     };
     /// Where its values begin.
-    const VALUES_AT: usize =
+    const VALUES_OFFSET: usize =
         LINE_BYTES + (Self::SLOTS * size_of::<K>()).next_multiple_of(LINE_BYTES);
     /// Its length.
     const BYTES: usize = Self::bytes_of(Self::SLOTS);
-    const CHECK: u32 = (<K as Plain>::LAYOUT.0 ^ <V as Plain>::LAYOUT.0.rotate_left(7)) as u32 | 1;
+    const MAGIC: u32 = (<K as Plain>::LAYOUT.0 ^ <V as Plain>::LAYOUT.0.rotate_left(7)) as u32 | 1;
 
     const fn bytes_of(slots: usize) -> usize {
         let keys = (slots * size_of::<K>()).next_multiple_of(LINE_BYTES);
         LINE_BYTES + keys + (slots * size_of::<V>()).next_multiple_of(LINE_BYTES)
     }
 
-    pub(super) fn new(at: u64) -> Self {
+    pub(super) fn new(offset: u64) -> Self {
         let entry = PhantomData;
-        Self { at, entry }
+        Self { offset, entry }
     }
 
     /// How many nodes a heap can hold.
-    pub(super) fn most(tx: &Transaction<'_>) -> u64 {
+    pub(super) fn count_max(tx: &Transaction<'_>) -> u64 {
         blocks::blocks_max(tx, Self::BYTES)
     }
 
     /// Makes a node.
-    pub(super) fn make(
+    pub(super) fn create(
         tx: &mut Transaction<'_>,
         level: u8,
         link: u64,
         entries: &[(K, V)],
     ) -> Result<Self> {
         let node = Self::new(blocks::allocate(tx, Self::BYTES)?);
-        let mut order = [0; ORDER];
+        let mut order = [0; SLOTS_MAX];
         order
             .iter_mut()
             .zip(0..)
-            .for_each(|(slot, own)| *slot = own);
-        let head = Head {
+            .for_each(|(slot, index)| *slot = index);
+        let head = NodeHeader {
             link,
-            check: Self::CHECK,
+            magic: Self::MAGIC,
             level,
             count: entries.len() as u8,
             order,
         };
-        tx.set(Ptr::at(node.at), head)?;
+        tx.set(Ptr::at(node.offset), head)?;
         let (keys, values): (Vec<K>, Vec<V>) = entries.iter().copied().unzip();
         let count = entries.len() as u64;
         tx.set_slice(Ptr::slice_at(node.key_at(0)?.offset(), count), &keys)?;
@@ -145,16 +145,18 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
 
     pub(super) fn free(self, tx: &mut Transaction<'_>) -> Result<()> {
         // What still leads here is told that there is no node any more.
-        self.open(tx)?.check = 0;
-        blocks::free(tx, self.at, Self::BYTES, WHAT)
+        self.header_mut(tx)?.magic = 0;
+        blocks::free(tx, self.offset, Self::BYTES, WHAT)
     }
 
     /// Its first line, once that is seen to be one of a node of this level.
     #[inline]
-    pub(super) fn head<'t>(self, tx: &'t Transaction<'_>, level: u8) -> Result<&'t Head> {
-        let head = tx.get(Ptr::<Head>::at(self.at)).or_corrupt(WHAT)?;
-        let fits = head.check == Self::CHECK && head.level == level;
-        if fits && head.count() <= Self::SLOTS {
+    pub(super) fn header<'t>(self, tx: &'t Transaction<'_>, level: u8) -> Result<&'t NodeHeader> {
+        let head = tx
+            .get(Ptr::<NodeHeader>::at(self.offset))
+            .or_corrupt(WHAT)?;
+        let is_valid = head.magic == Self::MAGIC && head.level == level;
+        if is_valid && head.count() <= Self::SLOTS {
             Ok(head)
         } else {
             Err(corrupt(WHAT))
@@ -162,13 +164,13 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
     }
 
     /// Its first line, to be changed.
-    pub(super) fn open<'t>(self, tx: &'t mut Transaction<'_>) -> Result<&'t mut Head> {
-        tx.get_mut(Ptr::at(self.at)).or_corrupt(WHAT)
+    pub(super) fn header_mut<'t>(self, tx: &'t mut Transaction<'_>) -> Result<&'t mut NodeHeader> {
+        tx.get_mut(Ptr::at(self.offset)).or_corrupt(WHAT)
     }
 
     /// The slot of entry `position`.
     #[inline]
-    fn slot(head: &Head, position: usize) -> Result<usize> {
+    fn slot(head: &NodeHeader, position: usize) -> Result<usize> {
         match head.slots().get(position) {
             Some(&slot) if usize::from(slot) < Self::SLOTS => Ok(usize::from(slot)),
             _ => Err(corrupt(WHAT)),
@@ -177,18 +179,18 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
 
     fn key_at(self, slot: usize) -> Result<Ptr<K>> {
         let within = LINE_BYTES + slot * size_of::<K>();
-        let at = self.at.checked_add(within as u64);
+        let at = self.offset.checked_add(within as u64);
         at.map(Ptr::at).or_corrupt(WHAT)
     }
 
     fn value_at(self, slot: usize) -> Result<Ptr<V>> {
-        let within = Self::VALUES_AT + slot * size_of::<V>();
-        let at = self.at.checked_add(within as u64);
+        let within = Self::VALUES_OFFSET + slot * size_of::<V>();
+        let at = self.offset.checked_add(within as u64);
         at.map(Ptr::at).or_corrupt(WHAT)
     }
 
     /// Where the value of entry `position` is.
-    pub(super) fn value(self, head: &Head, position: usize) -> Result<Ptr<V>> {
+    pub(super) fn value(self, head: &NodeHeader, position: usize) -> Result<Ptr<V>> {
         self.value_at(Self::slot(head, position)?)
     }
 
@@ -196,7 +198,7 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
     pub(super) fn key<'t>(
         self,
         tx: &'t Transaction<'_>,
-        head: &Head,
+        head: &NodeHeader,
         position: usize,
     ) -> Result<&'t K> {
         let key = self.key_at(Self::slot(head, position)?)?;
@@ -207,7 +209,7 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
     pub(super) fn entry(
         self,
         tx: &Transaction<'_>,
-        head: &Head,
+        head: &NodeHeader,
         position: usize,
     ) -> Result<(K, V)> {
         let value = *tx.get(self.value(head, position)?).or_corrupt(WHAT)?;
@@ -218,7 +220,7 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
     pub(super) fn entries(
         self,
         tx: &Transaction<'_>,
-        head: &Head,
+        head: &NodeHeader,
         from: usize,
     ) -> Result<Vec<(K, V)>> {
         (from..head.count())
@@ -231,7 +233,7 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
     pub(super) fn search(
         self,
         tx: &Transaction<'_>,
-        head: &Head,
+        head: &NodeHeader,
         query: K::Query<'_>,
     ) -> Result<Position> {
         let keys = Ptr::<[K]>::slice_at(self.key_at(0)?.offset(), Self::SLOTS as u64);
@@ -256,7 +258,7 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         position: usize,
         (key, value): (K, V),
     ) -> Result<()> {
-        let head = self.open(tx)?;
+        let head = self.header_mut(tx)?;
         let (slot, count) = (head.free_slot(), head.count());
         if slot >= Self::SLOTS || count >= Self::SLOTS || position > count {
             return Err(corrupt(WHAT));
@@ -270,7 +272,7 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
 
     /// Removes entry `position`, which is there.
     pub(super) fn remove(self, tx: &mut Transaction<'_>, position: usize) -> Result<()> {
-        let head = self.open(tx)?;
+        let head = self.header_mut(tx)?;
         let count = head.count();
         if position >= count || count > Self::SLOTS {
             return Err(corrupt(WHAT));
@@ -281,8 +283,8 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
     }
 
     /// Removes all entries from `from` on.
-    pub(super) fn cut(self, tx: &mut Transaction<'_>, from: usize) -> Result<()> {
-        let head = self.open(tx)?;
+    pub(super) fn truncate(self, tx: &mut Transaction<'_>, from: usize) -> Result<()> {
+        let head = self.header_mut(tx)?;
         head.count = head.count.min(from as u8);
         Ok(())
     }
@@ -291,7 +293,12 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
 impl<K: OrderedKey> Branch<K> {
     /// Child `index`, of one more than there are keys.
     #[inline]
-    pub(super) fn child(self, tx: &Transaction<'_>, head: &Head, index: usize) -> Result<u64> {
+    pub(super) fn child(
+        self,
+        tx: &Transaction<'_>,
+        head: &NodeHeader,
+        index: usize,
+    ) -> Result<u64> {
         match index.checked_sub(1) {
             None => Ok(head.link),
             Some(entry) => tx.get(self.value(head, entry)?).copied().or_corrupt(WHAT),
@@ -305,13 +312,13 @@ mod tests {
 
     fn check<K: OrderedKey, V: Plain>(expected: usize) {
         assert_eq!(Node::<K, V>::SLOTS, expected);
-        assert!(Node::<K, V>::VALUES_AT.is_multiple_of(LINE_BYTES));
-        let end = Node::<K, V>::VALUES_AT + expected * size_of::<V>();
+        assert!(Node::<K, V>::VALUES_OFFSET.is_multiple_of(LINE_BYTES));
+        let end = Node::<K, V>::VALUES_OFFSET + expected * size_of::<V>();
         assert!(end <= Node::<K, V>::BYTES);
     }
 
     #[test]
-    fn nodes_have_many_small_entries_and_some_large_ones() {
+    fn slot_count_depends_on_entry_size() {
         check::<u64, u64>(50);
         check::<u8, u8>(50);
         check::<[u8; 32], u64>(32);

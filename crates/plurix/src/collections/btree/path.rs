@@ -11,22 +11,22 @@ use crate::transaction::Transaction;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Path {
     /// By level; of the leaf, 0 stands for a child.
-    steps: [(u64, usize); LEVELS_MAX],
+    nodes: [(u64, usize); LEVELS_MAX],
     /// The root's level.
-    pub(super) top: u8,
+    pub(super) root_level: u8,
 }
 
 /// Which child of each node to go to.
 #[derive(Clone, Copy)]
-pub(super) enum Way<Q> {
+pub(super) enum Descent<Q> {
     First,
     Last,
-    To(Q),
+    ToKey(Q),
 }
 
 impl Path {
     pub(super) fn node<K: OrderedKey, V: Plain>(&self, level: u8) -> Node<K, V> {
-        Node::new(self.steps[usize::from(level)].0)
+        Node::new(self.nodes[usize::from(level)].0)
     }
 
     pub(super) fn leaf<K: OrderedKey, V: Plain>(&self) -> Node<K, V> {
@@ -35,13 +35,13 @@ impl Path {
 
     /// The child that follows the node of `level`.
     pub(super) fn child(&self, level: u8) -> usize {
-        self.steps[usize::from(level)].1
+        self.nodes[usize::from(level)].1
     }
 
     /// Whether the leaf is the last one, as far as the nodes above know.
     pub(super) fn is_last<K: OrderedKey>(&self, tx: &Transaction<'_>) -> Result<bool> {
-        for level in 1..=self.top {
-            let head = self.node::<K, u64>(level).head(tx, level)?;
+        for level in 1..=self.root_level {
+            let head = self.node::<K, u64>(level).header(tx, level)?;
             if self.child(level) < head.count() {
                 return Ok(false);
             }
@@ -51,10 +51,10 @@ impl Path {
 
     /// The key that everything in the leaf is at or behind; `None` for the first leaf.
     pub(super) fn separator<K: OrderedKey>(&self, tx: &Transaction<'_>) -> Result<Option<K>> {
-        for level in 1..=self.top {
+        for level in 1..=self.root_level {
             if let Some(entry) = self.child(level).checked_sub(1) {
                 let node = self.node::<K, u64>(level);
-                let head = node.head(tx, level)?;
+                let head = node.header(tx, level)?;
                 return node.key(tx, head, entry).copied().map(Some);
             }
         }
@@ -62,13 +62,16 @@ impl Path {
     }
 
     /// The way to the leaf before; `None` if this is the first one.
-    pub(super) fn before<K: OrderedKey>(mut self, tx: &Transaction<'_>) -> Result<Option<Self>> {
-        for level in 1..=self.top {
+    pub(super) fn previous_leaf<K: OrderedKey>(
+        mut self,
+        tx: &Transaction<'_>,
+    ) -> Result<Option<Self>> {
+        for level in 1..=self.root_level {
             if let Some(child) = self.child(level).checked_sub(1) {
-                self.steps[usize::from(level)].1 = child;
+                self.nodes[usize::from(level)].1 = child;
                 let node = self.node::<K, u64>(level);
-                let next = node.child(tx, node.head(tx, level)?, child)?;
-                self.descend::<K>(tx, next, level - 1, Way::Last)?;
+                let next = node.child(tx, node.header(tx, level)?, child)?;
+                self.descend::<K>(tx, next, level - 1, Descent::Last)?;
                 return Ok(Some(self));
             }
         }
@@ -81,27 +84,27 @@ impl Path {
         tx: &Transaction<'_>,
         mut node: u64,
         level: u8,
-        way: Way<K::Query<'_>>,
+        descent: Descent<K::Query<'_>>,
     ) -> Result<()> {
         for level in (1..=level).rev() {
             let branch = Branch::<K>::new(node);
-            let head = branch.head(tx, level)?;
-            let child = match way {
-                Way::First => 0,
-                Way::Last => head.count(),
-                Way::To(query) => behind(branch.search(tx, head, query)?),
+            let head = branch.header(tx, level)?;
+            let child = match descent {
+                Descent::First => 0,
+                Descent::Last => head.count(),
+                Descent::ToKey(query) => child_index(branch.search(tx, head, query)?),
             };
-            self.steps[usize::from(level)] = (node, child);
+            self.nodes[usize::from(level)] = (node, child);
             node = branch.child(tx, head, child)?;
         }
-        self.steps[0] = (node, 0);
+        self.nodes[0] = (node, 0);
         Ok(())
     }
 }
 
 /// The child for a key that was searched among those of an inner node.
 #[inline]
-fn behind(position: Position) -> usize {
+fn child_index(position: Position) -> usize {
     match position {
         Ok(entry) => entry + 1,
         Err(entry) => entry,
@@ -111,31 +114,31 @@ fn behind(position: Position) -> usize {
 impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
     /// The leaf in which `query` is, if it is anywhere.
     #[inline]
-    pub(super) fn leaf_of(self, tx: &Transaction<'_>, query: K::Query<'_>) -> Result<Node<K, V>> {
-        let (mut node, top) = self.root(tx)?;
-        for level in (1..=top).rev() {
+    pub(super) fn find_leaf(self, tx: &Transaction<'_>, query: K::Query<'_>) -> Result<Node<K, V>> {
+        let (mut node, root_level) = self.root(tx)?;
+        for level in (1..=root_level).rev() {
             let branch = Branch::<K>::new(node);
-            let head = branch.head(tx, level)?;
-            node = branch.child(tx, head, behind(branch.search(tx, head, query)?))?;
+            let head = branch.header(tx, level)?;
+            node = branch.child(tx, head, child_index(branch.search(tx, head, query)?))?;
         }
         Ok(Node::new(node))
     }
 
     /// The way to a leaf.
-    pub(super) fn path(self, tx: &Transaction<'_>, way: Way<K::Query<'_>>) -> Result<Path> {
-        let (root, top) = self.root(tx)?;
+    pub(super) fn path(self, tx: &Transaction<'_>, descent: Descent<K::Query<'_>>) -> Result<Path> {
+        let (root, root_level) = self.root(tx)?;
         let mut path = Path {
-            steps: [(0, 0); LEVELS_MAX],
-            top,
+            nodes: [(0, 0); LEVELS_MAX],
+            root_level,
         };
-        path.descend::<K>(tx, root, top, way)?;
+        path.descend::<K>(tx, root, root_level, descent)?;
         Ok(path)
     }
 
     /// The root and its level.
     #[inline]
     pub(super) fn root(self, tx: &Transaction<'_>) -> Result<(u64, u8)> {
-        let anchor = self.anchor(tx)?;
+        let anchor = self.root_info(tx)?;
         let level = u8::try_from(anchor.level).ok();
         let level = level.filter(|level| usize::from(*level) < LEVELS_MAX);
         Ok((anchor.root, level.or_corrupt(WHAT)?))

@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use std::ops::{Bound, RangeBounds};
 
 use super::node::Node;
-use super::path::{Path, Way};
+use super::path::{Descent, Path};
 use super::{HeapBTreeMap, WHAT};
 use crate::collections::OrderedKey;
 use crate::error::{OrCorrupt as _, Result};
@@ -17,7 +17,7 @@ use crate::transaction::Transaction;
 #[derive(Debug)]
 pub struct BTreeRange<'t, 's, K: OrderedKey, V: Plain> {
     tx: &'t Transaction<'s>,
-    ends: Option<Ends>,
+    cursors: Option<Cursors>,
     /// More leaves than these are in no heap.
     leaves_left: u64,
     entry: PhantomData<fn() -> (K, V)>,
@@ -25,7 +25,7 @@ pub struct BTreeRange<'t, 's, K: OrderedKey, V: Plain> {
 
 /// What is left of a range: at least one entry.
 #[derive(Debug)]
-struct Ends {
+struct Cursors {
     /// The leaf of the first entry, and where it is there.
     front: (u64, usize),
     /// The way to the leaf of the last entry.
@@ -64,23 +64,23 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
     ) -> Result<BTreeRange<'t, 's, K, V>> {
         let mut found = BTreeRange {
             tx,
-            ends: None,
-            leaves_left: Node::<K, V>::most(tx),
+            cursors: None,
+            leaves_left: Node::<K, V>::count_max(tx),
             entry: PhantomData,
         };
-        let Some(front) = found.front(self, range.start_bound().cloned())? else {
+        let Some(front) = found.seek_front(self, range.start_bound().cloned())? else {
             return Ok(found);
         };
         let leaf = Node::<K, V>::new(front.0);
-        let first = leaf.key(tx, leaf.head(tx, 0)?, front.1)?;
+        let first = leaf.key(tx, leaf.header(tx, 0)?, front.1)?;
         let is_inside = match range.end_bound() {
             Bound::Unbounded => true,
             Bound::Included(end) => first.compare(tx, *end)? != Ordering::Greater,
             Bound::Excluded(end) => first.compare(tx, *end)? == Ordering::Less,
         };
         if is_inside {
-            let (back, end) = found.back(self, range.end_bound().cloned())?;
-            found.ends = Some(Ends { front, back, end });
+            let (back, end) = found.seek_back(self, range.end_bound().cloned())?;
+            found.cursors = Some(Cursors { front, back, end });
         }
         Ok(found)
     }
@@ -88,29 +88,29 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
 
 impl<'t, K: OrderedKey, V: Plain> BTreeRange<'t, '_, K, V> {
     /// The first entry at or behind a bound.
-    fn front(
+    fn seek_front(
         &mut self,
         map: HeapBTreeMap<K, V>,
         bound: Bound<K::Query<'_>>,
     ) -> Result<Option<(u64, usize)>> {
         let (path, position) = match bound {
-            Bound::Unbounded => (map.path(self.tx, Way::First)?, 0),
+            Bound::Unbounded => (map.path(self.tx, Descent::First)?, 0),
             Bound::Included(key) => self.seek(map, key, 0)?,
             Bound::Excluded(key) => self.seek(map, key, 1)?,
         };
-        self.forward(path.leaf::<K, V>().at, position)
+        self.forward(path.leaf::<K, V>().offset, position)
     }
 
     /// The last entry before a bound, if there is one: the way to its leaf, and the position behind it.
-    fn back(
+    fn seek_back(
         &mut self,
         map: HeapBTreeMap<K, V>,
         bound: Bound<K::Query<'_>>,
     ) -> Result<(Path, usize)> {
         let (path, end) = match bound {
             Bound::Unbounded => {
-                let path = map.path(self.tx, Way::Last)?;
-                let count = path.leaf::<K, V>().head(self.tx, 0)?.count();
+                let path = map.path(self.tx, Descent::Last)?;
+                let count = path.leaf::<K, V>().header(self.tx, 0)?.count();
                 (path, count)
             }
             Bound::Included(key) => self.seek(map, key, 1)?,
@@ -119,16 +119,16 @@ impl<'t, K: OrderedKey, V: Plain> BTreeRange<'t, '_, K, V> {
         self.backward(path, end)
     }
 
-    /// The way to the leaf of `key`, and where it is there, or so many entries `behind`; if it is not
+    /// The way to the leaf of `key`, and where it is there, or so many entries `skip`; if it is not
     /// there, where it would be.
     fn seek(
         &self,
         map: HeapBTreeMap<K, V>,
         key: K::Query<'_>,
-        behind: usize,
+        skip: usize,
     ) -> Result<(Path, usize)> {
         let (path, position) = map.locate(self.tx, key)?;
-        let position = position.map(|position| position + behind);
+        let position = position.map(|position| position + skip);
         Ok((path, position.unwrap_or_else(|position| position)))
     }
 
@@ -136,14 +136,14 @@ impl<'t, K: OrderedKey, V: Plain> BTreeRange<'t, '_, K, V> {
     fn forward(&mut self, leaf: u64, position: usize) -> Result<Option<(u64, usize)>> {
         let (mut leaf, mut position) = (leaf, position);
         loop {
-            let head = Node::<K, V>::new(leaf).head(self.tx, 0)?;
+            let head = Node::<K, V>::new(leaf).header(self.tx, 0)?;
             if position < head.count() {
                 return Ok(Some((leaf, position)));
             }
             if head.link == 0 {
                 return Ok(None);
             }
-            self.leaf_passed()?;
+            self.count_leaf()?;
             (leaf, position) = (head.link, 0);
         }
     }
@@ -152,44 +152,48 @@ impl<'t, K: OrderedKey, V: Plain> BTreeRange<'t, '_, K, V> {
     fn backward(&mut self, path: Path, end: usize) -> Result<(Path, usize)> {
         let (mut path, mut end) = (path, end);
         while end == 0 {
-            self.leaf_passed()?;
-            let before = path.before::<K>(self.tx)?;
+            self.count_leaf()?;
+            let before = path.previous_leaf::<K>(self.tx)?;
             path = before.or_corrupt(WHAT)?;
-            end = path.leaf::<K, V>().head(self.tx, 0)?.count();
+            end = path.leaf::<K, V>().header(self.tx, 0)?.count();
         }
         Ok((path, end))
     }
 
-    fn leaf_passed(&mut self) -> Result<()> {
+    fn count_leaf(&mut self) -> Result<()> {
         self.leaves_left = self.leaves_left.checked_sub(1).or_corrupt(WHAT)?;
         Ok(())
     }
 
     fn entry(&self, leaf: u64, position: usize) -> Result<(&'t K, &'t V)> {
         let leaf = Node::<K, V>::new(leaf);
-        let head = leaf.head(self.tx, 0)?;
+        let head = leaf.header(self.tx, 0)?;
         let value = self.tx.get(leaf.value(head, position)?).or_corrupt(WHAT)?;
         Ok((leaf.key(self.tx, head, position)?, value))
     }
 
-    fn step(&mut self, ends: Ends) -> Result<(&'t K, &'t V)> {
-        let (leaf, position) = ends.front;
+    fn take_front(&mut self, cursors: Cursors) -> Result<(&'t K, &'t V)> {
+        let (leaf, position) = cursors.front;
         let found = self.entry(leaf, position)?;
-        let is_last = leaf == ends.back.leaf::<K, V>().at && position + 1 >= ends.end;
+        let is_last = leaf == cursors.back.leaf::<K, V>().offset && position + 1 >= cursors.end;
         if !is_last {
             let front = self.forward(leaf, position + 1)?;
             let front = front.or_corrupt(WHAT)?;
-            self.ends = Some(Ends { front, ..ends });
+            self.cursors = Some(Cursors { front, ..cursors });
         }
         Ok(found)
     }
 
-    fn step_back(&mut self, ends: Ends) -> Result<(&'t K, &'t V)> {
-        let (leaf, position) = (ends.back.leaf::<K, V>().at, ends.end - 1);
+    fn take_back(&mut self, cursors: Cursors) -> Result<(&'t K, &'t V)> {
+        let (leaf, position) = (cursors.back.leaf::<K, V>().offset, cursors.end - 1);
         let found = self.entry(leaf, position)?;
-        if ends.front != (leaf, position) {
-            let (back, end) = self.backward(ends.back, position)?;
-            self.ends = Some(Ends { back, end, ..ends });
+        if cursors.front != (leaf, position) {
+            let (back, end) = self.backward(cursors.back, position)?;
+            self.cursors = Some(Cursors {
+                back,
+                end,
+                ..cursors
+            });
         }
         Ok(found)
     }
@@ -199,14 +203,14 @@ impl<'t, K: OrderedKey, V: Plain> Iterator for BTreeRange<'t, '_, K, V> {
     type Item = Result<(&'t K, &'t V)>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let ends = self.ends.take()?;
-        Some(self.step(ends))
+        let cursors = self.cursors.take()?;
+        Some(self.take_front(cursors))
     }
 }
 
 impl<K: OrderedKey, V: Plain> DoubleEndedIterator for BTreeRange<'_, '_, K, V> {
     fn next_back(&mut self) -> Option<Self::Item> {
-        let ends = self.ends.take()?;
-        Some(self.step_back(ends))
+        let cursors = self.cursors.take()?;
+        Some(self.take_back(cursors))
     }
 }

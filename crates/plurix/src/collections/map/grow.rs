@@ -1,8 +1,8 @@
 //! How a map grows: a leaf that is full splits alone, and a node whose slots no longer tell its leaves
 //! apart is made larger, or gets a node below it.
 
-use super::leaf::{self, Shape, head_mut, place};
-use super::node::{self, BITS_STEP, DEPTH_MAX, Link, Slot, Walk};
+use super::directory::{self, BITS_STEP, DEPTH_MAX, Link, Slot, Walk};
+use super::leaf::{self, LeafLayout, hash_prefix, head_mut};
 use super::{HeapMap, WHAT};
 use crate::collections::Key;
 use crate::error::{ErrorKind, OrCorrupt as _, Result, corrupt};
@@ -15,24 +15,24 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         let slot = walk.slot;
         let mut depth = slot.depth();
         while depth > slot.base {
-            let wider = tx.get(slot.shared(depth - 1)?).or_corrupt(WHAT)?;
+            let wider = tx.get(slot.leaf_slots(depth - 1)?).or_corrupt(WHAT)?;
             if wider.iter().any(|&link| link != 0) {
                 break;
             }
             depth -= 1;
         }
-        let leaf = Shape::<K, V>::alloc(tx, Self::FINGERPRINT, place(hash, depth))?;
-        let slots = tx.get_mut(slot.shared(depth)?).or_corrupt(WHAT)?;
+        let leaf = LeafLayout::<K, V>::alloc(tx, Self::FINGERPRINT, hash_prefix(hash, depth))?;
+        let slots = tx.get_mut(slot.leaf_slots(depth)?).or_corrupt(WHAT)?;
         slots.fill(Link::leaf(leaf, depth).0);
         Ok(leaf)
     }
 
     /// Makes room in the full leaf at the end of `walk`; the way to it is another one afterwards.
-    pub(super) fn make_room(tx: &mut Transaction<'_>, walk: &Walk, hash: u64) -> Result<()> {
+    pub(super) fn grow_at(tx: &mut Transaction<'_>, walk: &Walk, hash: u64) -> Result<()> {
         let (leaf, depth) = walk.leaf.or_corrupt(WHAT)?;
         if depth == DEPTH_MAX {
-            let keys = Shape::<K, V>::SLOTS;
-            return Err(ErrorKind::KeysCollide { keys }.into());
+            let keys = LeafLayout::<K, V>::SLOTS;
+            return Err(ErrorKind::HashCollision { keys }.into());
         }
         if depth < walk.slot.depth() {
             Self::split(tx, walk.slot, leaf, depth, hash)
@@ -40,23 +40,26 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
             enlarge(tx, walk)
         } else {
             let link = Link::leaf(leaf, depth).0;
-            let below = make_node(tx, &[link; 1 << BITS_STEP])?;
-            *tx.get_mut(walk.slot.ptr()).or_corrupt(WHAT)? = below.0;
+            let child = make_node(tx, &[link; 1 << BITS_STEP])?;
+            *tx.get_mut(walk.slot.ptr()).or_corrupt(WHAT)? = child.0;
             Ok(())
         }
     }
 
     /// Moves the entries whose next bit of the hash is set to a leaf of their own.
     fn split(tx: &mut Transaction<'_>, slot: Slot, leaf: u64, depth: u32, hash: u64) -> Result<()> {
-        let old = *leaf::head(tx, leaf, Self::FINGERPRINT, place(hash, depth))?;
+        let old = *leaf::head(tx, leaf, Self::FINGERPRINT, hash_prefix(hash, depth))?;
         let bit = 1 << (63 - depth);
-        let (low, high) = (place(hash & !bit, depth + 1), place(hash | bit, depth + 1));
+        let (low, high) = (
+            hash_prefix(hash & !bit, depth + 1),
+            hash_prefix(hash | bit, depth + 1),
+        );
         let mut moving = [false; 64];
         let (mut kept, mut moved) = (false, false);
-        for index in old.used(Shape::<K, V>::SLOTS) {
-            let key = Shape::<K, V>::key(tx, (leaf, index))?;
+        for index in old.used(LeafLayout::<K, V>::SLOTS) {
+            let key = LeafLayout::<K, V>::key(tx, (leaf, index))?;
             let hash = key.hash(tx)?;
-            match place(hash, depth + 1) {
+            match hash_prefix(hash, depth + 1) {
                 found if found == high => (moving[index], moved) = (true, true),
                 found if found == low => kept = true,
                 _ => return Err(corrupt(WHAT)),
@@ -64,15 +67,15 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         }
         let mut halves = [Link::NONE; 2];
         if kept && moved {
-            let new = Shape::<K, V>::alloc(tx, Self::FINGERPRINT, high)?;
-            let indices = old.used(Shape::<K, V>::SLOTS);
+            let new = LeafLayout::<K, V>::alloc(tx, Self::FINGERPRINT, high)?;
+            let indices = old.used(LeafLayout::<K, V>::SLOTS);
             move_entries::<K, V>(tx, leaf, new, indices.filter(|&index| moving[index]))?;
             halves[1] = Link::leaf(new, depth + 1);
         }
-        let stays = usize::from(!kept && moved);
-        head_mut(tx, leaf)?.set_place(if stays == 1 { high } else { low });
-        halves[stays] = Link::leaf(leaf, depth + 1);
-        let slots = slot.shared(depth)?;
+        let old_half = usize::from(!kept && moved);
+        head_mut(tx, leaf)?.set_prefix(if old_half == 1 { high } else { low });
+        halves[old_half] = Link::leaf(leaf, depth + 1);
+        let slots = slot.leaf_slots(depth)?;
         let links = tx.get_mut(slots).or_corrupt(WHAT)?;
         if links.iter().any(|&link| link != Link::leaf(leaf, depth).0) {
             return Err(corrupt(WHAT));
@@ -91,14 +94,14 @@ fn move_entries<K: Key, V: Plain>(
     to: u64,
     indices: impl Iterator<Item = usize>,
 ) -> Result<()> {
-    for (place, index) in indices.enumerate() {
-        let key = *Shape::<K, V>::key(tx, (from, index))?;
-        let value = *Shape::<K, V>::value(tx, (from, index))?;
-        Shape::<K, V>::put(tx, (to, place), (key, value))?;
+    for (target, index) in indices.enumerate() {
+        let key = *LeafLayout::<K, V>::key(tx, (from, index))?;
+        let value = *LeafLayout::<K, V>::value(tx, (from, index))?;
+        LeafLayout::<K, V>::put(tx, (to, target), (key, value))?;
         let head = head_mut(tx, from)?;
         let tag = head.tag(index);
         head.set_tag(index, 0);
-        head_mut(tx, to)?.set_tag(place, tag);
+        head_mut(tx, to)?.set_tag(target, tag);
     }
     Ok(())
 }
@@ -111,9 +114,12 @@ fn enlarge(tx: &mut Transaction<'_>, walk: &Walk) -> Result<()> {
     let links: Vec<u64> = links.flat_map(|&link| [link; 1 << BITS_STEP]).collect();
     let new = make_node(tx, &links)?;
     *tx.get_mut(parent.ptr()).or_corrupt(WHAT)? = new.0;
-    node::free(tx, old)
+    directory::free(tx, old)
 }
 
 fn make_node(tx: &mut Transaction<'_>, links: &[u64]) -> Result<Link> {
-    Ok(Link::node(node::alloc(tx, links)?, links.len().ilog2()))
+    Ok(Link::node(
+        directory::alloc(tx, links)?,
+        links.len().ilog2(),
+    ))
 }

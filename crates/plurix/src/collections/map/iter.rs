@@ -2,8 +2,8 @@
 
 use std::marker::PhantomData;
 
-use super::leaf::{self, Entry, Head, Shape, place};
-use super::node::{self, Slot, Slots, Target};
+use super::directory::{self, Slot, Slots, Target};
+use super::leaf::{self, Entry, LeafHeader, LeafLayout, hash_prefix};
 use super::{HeapMap, WHAT};
 use crate::collections::Key;
 use crate::error::{Result, corrupt};
@@ -11,12 +11,12 @@ use crate::plain::Plain;
 use crate::transaction::Transaction;
 
 /// What is found on the way.
-pub(super) enum Found<'t> {
+pub(super) enum Visit<'t> {
     Leaf {
         at: u64,
         /// See [`place`].
-        place: u64,
-        head: &'t Head,
+        prefix: u64,
+        head: &'t LeafHeader,
     },
     /// A node, after all that is below it.
     Node(Slots),
@@ -27,7 +27,7 @@ pub(super) enum Found<'t> {
 ///
 /// It ends, whatever it finds: each node on the way takes bits of the hash, of which there are only so
 /// many; below each node is a leaf; and a leaf that was met before is at the wrong place.
-pub(super) struct Tour {
+pub(super) struct Traversal {
     fingerprint: u64,
     stack: Vec<Frame>,
 }
@@ -37,36 +37,36 @@ struct Frame {
     slot: Slot,
     /// What the hashes of all keys below the node begin with.
     prefix: u64,
-    found: bool,
+    has_children: bool,
 }
 
-impl Tour {
+impl Traversal {
     pub(super) fn new(root: Slot, fingerprint: u64) -> Self {
         let frame = Frame {
             slot: root,
             prefix: 0,
-            found: false,
+            has_children: false,
         };
         let stack = vec![frame];
         Self { fingerprint, stack }
     }
 
-    pub(super) fn next<'t>(&mut self, tx: &'t Transaction<'_>) -> Result<Option<Found<'t>>> {
+    pub(super) fn next<'t>(&mut self, tx: &'t Transaction<'_>) -> Result<Option<Visit<'t>>> {
         while let Some(frame) = self.stack.last_mut() {
             let slot = frame.slot;
             if slot.index >> slot.bits != 0 {
-                if !frame.found && slot.base > 0 {
+                if !frame.has_children && slot.base > 0 {
                     return Err(corrupt(WHAT));
                 }
                 self.stack.pop();
                 if slot.bits > 0 {
-                    return Ok(Some(Found::Node(slot.node())));
+                    return Ok(Some(Visit::Node(slot.node())));
                 }
                 continue;
             }
-            let target = node::read(tx, slot)?.target()?;
+            let target = directory::read(tx, slot)?.target()?;
             frame.slot.index += 1;
-            frame.found |= target != Target::Nothing;
+            frame.has_children |= target != Target::Nothing;
             let hash = match slot.depth() {
                 0 => 0,
                 depth => frame.prefix | slot.index << (64 - depth),
@@ -75,22 +75,22 @@ impl Tour {
                 Target::Nothing => {}
                 Target::Node { at, bits } => {
                     let frame = Frame {
-                        slot: slot.below(at, bits, hash)?,
+                        slot: slot.child(at, bits, hash)?,
                         prefix: hash,
-                        found: false,
+                        has_children: false,
                     };
                     self.stack.push(frame);
                 }
                 Target::Leaf { at, depth } => {
-                    let count = slot.shared(depth)?.len() as u64;
+                    let count = slot.leaf_slots(depth)?.len() as u64;
                     frame.slot.index = slot.index + count;
-                    let place = place(hash, depth);
+                    let prefix = hash_prefix(hash, depth);
                     // It checks that the first slot of the leaf was met first, too.
-                    let head = leaf::head(tx, at, self.fingerprint, place)?;
+                    let head = leaf::head(tx, at, self.fingerprint, prefix)?;
                     if slot.index % count != 0 {
                         return Err(corrupt(WHAT));
                     }
-                    return Ok(Some(Found::Leaf { at, place, head }));
+                    return Ok(Some(Visit::Leaf { at, prefix, head }));
                 }
             }
         }
@@ -100,7 +100,7 @@ impl Tour {
 
 /// All that a map consists of.
 #[derive(Default)]
-pub(super) struct Census {
+pub(super) struct Allocations {
     /// Where each leaf is, and its [`place`].
     pub(super) leaves: Vec<(u64, u64)>,
     pub(super) nodes: Vec<Slots>,
@@ -110,18 +110,18 @@ pub(super) struct Census {
 pub struct Iter<'t, K: Key, V: Plain> {
     tx: &'t Transaction<'t>,
     /// None after an error.
-    tour: Option<Tour>,
+    traversal: Option<Traversal>,
     leaf: u64,
-    tags: Option<&'t Head>,
+    tags: Option<&'t LeafHeader>,
     index: usize,
     _types: PhantomData<fn() -> (K, V)>,
 }
 
 impl<'t, K: Key, V: Plain> Iter<'t, K, V> {
-    pub(super) fn new(tx: &'t Transaction<'t>, tour: Tour) -> Self {
+    pub(super) fn new(tx: &'t Transaction<'t>, traversal: Traversal) -> Self {
         Self {
             tx,
-            tour: Some(tour),
+            traversal: Some(traversal),
             leaf: 0,
             tags: None,
             index: 0,
@@ -132,7 +132,7 @@ impl<'t, K: Key, V: Plain> Iter<'t, K, V> {
     fn advance(&mut self) -> Result<Option<Entry>> {
         loop {
             if let Some(head) = self.tags {
-                while self.index < Shape::<K, V>::SLOTS {
+                while self.index < LeafLayout::<K, V>::SLOTS {
                     let index = self.index;
                     self.index += 1;
                     if head.tag(index) != 0 {
@@ -140,29 +140,29 @@ impl<'t, K: Key, V: Plain> Iter<'t, K, V> {
                     }
                 }
             }
-            let Some(tour) = &mut self.tour else {
+            let Some(traversal) = &mut self.traversal else {
                 return Ok(None);
             };
-            match tour.next(self.tx)? {
+            match traversal.next(self.tx)? {
                 None => {
-                    (self.tour, self.tags) = (None, None);
+                    (self.traversal, self.tags) = (None, None);
                 }
-                Some(Found::Node(_)) => {}
-                Some(Found::Leaf { at, head, .. }) => {
+                Some(Visit::Node(_)) => {}
+                Some(Visit::Leaf { at, head, .. }) => {
                     (self.leaf, self.tags, self.index) = (at, Some(head), 0);
                 }
             }
         }
     }
 
-    fn step<R>(
+    fn next_with<R>(
         &mut self,
         read: impl FnOnce(&'t Transaction<'t>, Entry) -> Result<R>,
     ) -> Option<Result<R>> {
         let result = self.advance().transpose()?;
         let result = result.and_then(|entry| read(self.tx, entry));
         if result.is_err() {
-            (self.tour, self.tags) = (None, None);
+            (self.traversal, self.tags) = (None, None);
         }
         Some(result)
     }
@@ -172,9 +172,9 @@ impl<'t, K: Key, V: Plain> Iterator for Iter<'t, K, V> {
     type Item = Result<(&'t K, &'t V)>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.step(|tx, entry| {
-            let key = Shape::<K, V>::key(tx, entry)?;
-            Ok((key, Shape::<K, V>::value(tx, entry)?))
+        self.next_with(|tx, entry| {
+            let key = LeafLayout::<K, V>::key(tx, entry)?;
+            Ok((key, LeafLayout::<K, V>::value(tx, entry)?))
         })
     }
 }
@@ -187,7 +187,7 @@ impl<'t, K: Key, V: Plain> Iterator for Keys<'t, K, V> {
     type Item = Result<&'t K>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.0.step(Shape::<K, V>::key)
+        self.0.next_with(LeafLayout::<K, V>::key)
     }
 }
 
@@ -199,7 +199,7 @@ impl<'t, K: Key, V: Plain> Iterator for Values<'t, K, V> {
     type Item = Result<&'t V>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.0.step(Shape::<K, V>::value)
+        self.0.next_with(LeafLayout::<K, V>::value)
     }
 }
 
@@ -211,16 +211,16 @@ impl<K: Key, V: Plain> std::fmt::Debug for Iter<'_, K, V> {
 
 impl<K: Key, V: Plain> HeapMap<K, V> {
     /// All leaves and nodes.
-    pub(super) fn collect(self, tx: &Transaction<'_>) -> Result<Census> {
+    pub(super) fn allocations(self, tx: &Transaction<'_>) -> Result<Allocations> {
         let (root, _) = self.root(tx)?;
-        let mut tour = Tour::new(root, Self::FINGERPRINT);
-        let mut census = Census::default();
-        while let Some(found) = tour.next(tx)? {
+        let mut traversal = Traversal::new(root, Self::FINGERPRINT);
+        let mut allocations = Allocations::default();
+        while let Some(found) = traversal.next(tx)? {
             match found {
-                Found::Leaf { at, place, .. } => census.leaves.push((at, place)),
-                Found::Node(slots) => census.nodes.push(slots),
+                Visit::Leaf { at, prefix, .. } => allocations.leaves.push((at, prefix)),
+                Visit::Node(slots) => allocations.nodes.push(slots),
             }
         }
-        Ok(census)
+        Ok(allocations)
     }
 }

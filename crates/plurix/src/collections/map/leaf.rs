@@ -12,7 +12,7 @@
 
 use std::marker::PhantomData;
 
-use plurix_wire::{LINE_BYTES, PAGE_BYTES};
+use plurix_wire::{CACHE_LINE_BYTES, PAGE_BYTES};
 
 use super::WHAT;
 use crate::collections::{Key, blocks};
@@ -22,34 +22,34 @@ use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
 /// Words of tags.
-const WORDS: usize = 6;
-const SLOTS_MAX: usize = 8 * WORDS;
-const LOW: u64 = 0x0101_0101_0101_0101;
-const HIGH: u64 = 0x8080_8080_8080_8080;
+const TAG_WORDS: usize = 6;
+const SLOTS_MAX: usize = 8 * TAG_WORDS;
+const LOW_BITS: u64 = 0x0101_0101_0101_0101;
+const HIGH_BITS: u64 = 0x8080_8080_8080_8080;
 /// Sizes of leaves, of those that the allocator has and that are whole lines.
 const SIZES: [usize; 7] = [192, 256, 320, 448, 640, 896, 1344];
 /// A leaf has room for so many entries if the entries are small enough.
-const SLOTS_WANTED: usize = 18;
+const SLOTS_PREFERRED: usize = 18;
 /// A leaf has room for so many entries at least.
 const SLOTS_MIN: usize = 8;
 
 /// The first line of a leaf.
 #[crate::plain]
-pub(super) struct Head {
-    tags: [u64; WORDS],
+pub(super) struct LeafHeader {
+    tags: [u64; TAG_WORDS],
     fingerprint: u64,
-    place: u64,
+    prefix: u64,
 }
 
 /// A leaf, and which of its entries.
 pub(super) type Entry = (u64, usize);
 
 /// How entries of `K` and `V` lie in a leaf.
-pub(super) struct Shape<K, V>(PhantomData<fn() -> (K, V)>);
+pub(super) struct LeafLayout<K, V>(PhantomData<fn() -> (K, V)>);
 
-impl<K: Plain, V: Plain> Shape<K, V> {
+impl<K: Plain, V: Plain> LeafLayout<K, V> {
     /// Where in an entry the value is.
-    const VALUE: usize = size_of::<K>().next_multiple_of(align_of::<V>());
+    const VALUE_OFFSET: usize = size_of::<K>().next_multiple_of(align_of::<V>());
     /// Bytes from one entry to the next.
     const STRIDE: usize = {
         let align = if align_of::<K>() > align_of::<V>() {
@@ -58,43 +58,43 @@ impl<K: Plain, V: Plain> Shape<K, V> {
             align_of::<V>()
         };
         assert!(
-            align <= LINE_BYTES,
+            align <= CACHE_LINE_BYTES,
             "keys and values of a map are aligned to a line at most"
         );
-        (Self::VALUE + size_of::<V>()).next_multiple_of(align)
+        (Self::VALUE_OFFSET + size_of::<V>()).next_multiple_of(align)
     };
     /// Bytes of a leaf.
     const BYTES: usize = {
         let mut index = 0;
         let mut bytes = 0;
         while index < SIZES.len() && bytes == 0 {
-            if (SIZES[index] - LINE_BYTES) / Self::STRIDE >= SLOTS_WANTED {
+            if (SIZES[index] - CACHE_LINE_BYTES) / Self::STRIDE >= SLOTS_PREFERRED {
                 bytes = SIZES[index];
             }
             index += 1;
         }
         let largest = SIZES[SIZES.len() - 1];
-        if bytes == 0 && (largest - LINE_BYTES) / Self::STRIDE >= SLOTS_MIN {
+        if bytes == 0 && (largest - CACHE_LINE_BYTES) / Self::STRIDE >= SLOTS_MIN {
             bytes = largest;
         }
         if bytes == 0 {
-            bytes = (LINE_BYTES + SLOTS_MIN * Self::STRIDE).next_multiple_of(PAGE_BYTES);
+            bytes = (CACHE_LINE_BYTES + SLOTS_MIN * Self::STRIDE).next_multiple_of(PAGE_BYTES);
         }
         bytes
     };
     /// Entries of a leaf.
     pub(super) const SLOTS: usize = {
-        let fit = (Self::BYTES - LINE_BYTES) / Self::STRIDE;
+        let fit = (Self::BYTES - CACHE_LINE_BYTES) / Self::STRIDE;
         if fit < SLOTS_MAX { fit } else { SLOTS_MAX }
     };
 
     /// A leaf without entries for keys of `place`.
-    pub(super) fn alloc(tx: &mut Transaction<'_>, fingerprint: u64, place: u64) -> Result<u64> {
+    pub(super) fn alloc(tx: &mut Transaction<'_>, fingerprint: u64, prefix: u64) -> Result<u64> {
         let leaf = blocks::allocate(tx, Self::BYTES)?;
-        let head = Head {
-            tags: [0; WORDS],
+        let head = LeafHeader {
+            tags: [0; TAG_WORDS],
             fingerprint,
-            place,
+            prefix,
         };
         tx.set(Ptr::at(leaf), head)?;
         Ok(leaf)
@@ -126,12 +126,12 @@ impl<K: Plain, V: Plain> Shape<K, V> {
 
     #[inline]
     fn key_at((leaf, index): Entry) -> Ptr<K> {
-        Ptr::at(leaf.wrapping_add((LINE_BYTES + index * Self::STRIDE) as u64))
+        Ptr::at(leaf.wrapping_add((CACHE_LINE_BYTES + index * Self::STRIDE) as u64))
     }
 
     #[inline]
     fn value_at((leaf, index): Entry) -> Ptr<V> {
-        let at = LINE_BYTES + index * Self::STRIDE + Self::VALUE;
+        let at = CACHE_LINE_BYTES + index * Self::STRIDE + Self::VALUE_OFFSET;
         Ptr::at(leaf.wrapping_add(at as u64))
     }
 
@@ -147,7 +147,7 @@ impl<K: Plain, V: Plain> Shape<K, V> {
     #[inline]
     pub(super) fn find(
         tx: &Transaction<'_>,
-        head: &Head,
+        head: &LeafHeader,
         leaf: u64,
         hash: u64,
         query: K::Query<'_>,
@@ -155,7 +155,7 @@ impl<K: Plain, V: Plain> Shape<K, V> {
     where
         K: Key,
     {
-        let pattern = u64::from(tag(hash)) * LOW;
+        let pattern = u64::from(tag(hash)) * LOW_BITS;
         for word in 0..Self::SLOTS.div_ceil(8) {
             let mut matches = zero_bytes(head.tags[word] ^ pattern);
             while matches != 0 {
@@ -163,7 +163,7 @@ impl<K: Plain, V: Plain> Shape<K, V> {
                 // A byte after one that matches may seem to match, too; those without an entry, too.
                 if index < Self::SLOTS
                     && head.tag(index) != 0
-                    && Self::key(tx, (leaf, index))?.is(tx, query)?
+                    && Self::key(tx, (leaf, index))?.matches(tx, query)?
                 {
                     return Ok(Some(index));
                 }
@@ -175,7 +175,7 @@ impl<K: Plain, V: Plain> Shape<K, V> {
 
     /// An entry that is free.
     #[inline]
-    pub(super) fn vacant(head: &Head) -> Option<usize> {
+    pub(super) fn vacant(head: &LeafHeader) -> Option<usize> {
         (0..Self::SLOTS.div_ceil(8)).find_map(|word| {
             let free = zero_bytes(head.tags[word]);
             let index = word * 8 + free.trailing_zeros() as usize / 8;
@@ -184,7 +184,7 @@ impl<K: Plain, V: Plain> Shape<K, V> {
     }
 }
 
-impl Head {
+impl LeafHeader {
     #[inline]
     pub(super) fn tag(&self, index: usize) -> u8 {
         (self.tags[index / 8] >> (index % 8 * 8)) as u8
@@ -197,11 +197,11 @@ impl Head {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.tags == [0; WORDS]
+        self.tags == [0; TAG_WORDS]
     }
 
-    pub(super) fn set_place(&mut self, place: u64) {
-        self.place = place;
+    pub(super) fn set_prefix(&mut self, prefix: u64) {
+        self.prefix = prefix;
     }
 
     /// The entries in use, ascending.
@@ -213,7 +213,7 @@ impl Head {
 
 /// What the keys of a leaf of `depth`, `hash` among their hashes, have in common.
 #[inline]
-pub(super) fn place(hash: u64, depth: u32) -> u64 {
+pub(super) fn hash_prefix(hash: u64, depth: u32) -> u64 {
     (hash & !(u64::MAX >> depth)) | u64::from(depth)
 }
 
@@ -229,10 +229,10 @@ pub(super) fn head<'t>(
     tx: &'t Transaction<'_>,
     leaf: u64,
     fingerprint: u64,
-    place: u64,
-) -> Result<&'t Head> {
-    let head = tx.get(Ptr::<Head>::at(leaf)).or_corrupt(WHAT)?;
-    if head.fingerprint == fingerprint && head.place == place {
+    prefix: u64,
+) -> Result<&'t LeafHeader> {
+    let head = tx.get(Ptr::<LeafHeader>::at(leaf)).or_corrupt(WHAT)?;
+    if head.fingerprint == fingerprint && head.prefix == prefix {
         Ok(head)
     } else {
         Err(corrupt(WHAT))
@@ -240,12 +240,12 @@ pub(super) fn head<'t>(
 }
 
 #[inline]
-pub(super) fn head_mut<'t>(tx: &'t mut Transaction<'_>, leaf: u64) -> Result<&'t mut Head> {
-    tx.get_mut(Ptr::<Head>::at(leaf)).or_corrupt(WHAT)
+pub(super) fn head_mut<'t>(tx: &'t mut Transaction<'_>, leaf: u64) -> Result<&'t mut LeafHeader> {
+    tx.get_mut(Ptr::<LeafHeader>::at(leaf)).or_corrupt(WHAT)
 }
 
 /// The highest bit of each byte that is zero, and of some after such a byte.
 #[inline]
 fn zero_bytes(word: u64) -> u64 {
-    word.wrapping_sub(LOW) & !word & HIGH
+    word.wrapping_sub(LOW_BITS) & !word & HIGH_BITS
 }

@@ -12,13 +12,13 @@
 //! The directory is an extendible hash (Fagin, Nievergelt, Pippenger, Strong, ACM TODS 4:3, 1979) whose
 //! upper part stops growing at some size; further bits of the hash are told apart by small directories
 //! below it, as in a hash trie. So no growth concerns more than a small part of a large map, and
-//! whoever writes elsewhere goes on. [`node`] is the directory, [`leaf`] what it leads to, [`grow`] how
+//! whoever writes elsewhere goes on. [`directory`] is the directory, [`leaf`] what it leads to, [`grow`] how
 //! both grow, [`shrink`] how they end.
 
+mod directory;
 mod grow;
 mod iter;
 mod leaf;
-mod node;
 mod owning;
 mod shrink;
 
@@ -26,16 +26,16 @@ pub use iter::{Iter, Keys, Values};
 pub use owning::{Owned, OwningMap};
 
 use super::key::Key;
-use super::stripes::{self, Stripes};
+use super::striped_sum::{self, Stripes};
 use super::{check_fingerprint, handle};
 use crate::error::{OrCorrupt as _, Result};
 use crate::plain;
 use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
-use iter::Tour;
-use leaf::{Entry, Shape, head_mut, place, tag};
-use node::{Link, Slot, Walk, walk};
+use directory::{Link, Slot, Walk, walk};
+use iter::Traversal;
+use leaf::{Entry, LeafLayout, hash_prefix, head_mut, tag};
 
 /// The name for what is damaged.
 const WHAT: &str = "map";
@@ -61,7 +61,7 @@ handle! {
     /// behind a [`Ptr`].
     ///
     /// The hash has no seed: who may choose keys at will can choose them so that
-    /// [`KeysCollide`](crate::ErrorKind::KeysCollide) is what an insertion returns.
+    /// [`HashCollision`](crate::ErrorKind::HashCollision) is what an insertion returns.
     ///
     /// ```
     /// use plurix::collections::HeapMap;
@@ -89,31 +89,31 @@ handle! {
 
 #[plain]
 struct Header {
-    front: Front,
+    root_info: RootInfo,
     stripes: Stripes,
 }
 
 /// The line that everybody reads; written when the root changes.
 #[plain]
-struct Front {
+struct RootInfo {
     fingerprint: u64,
     root: u64,
     _unused: [u64; 6],
 }
 
 /// The entry that a key has, or else one that it can have.
-type Spot = std::result::Result<Entry, Entry>;
+type EntrySearch = std::result::Result<Entry, Entry>;
 
 impl<K: Key, V: Plain> HeapMap<K, V> {
     /// Makes an empty map. It takes 640 bytes, and a leaf (192 to 1344 bytes) with the first entry.
     pub fn create(tx: &mut Transaction<'_>) -> Result<Self> {
-        let front = Front {
+        let root_info = RootInfo {
             fingerprint: Self::FINGERPRINT,
             root: Link::NONE.0,
             _unused: [0; 6],
         };
         let stripes = Stripes::create(tx)?;
-        Self::make(tx, Header { front, stripes })
+        Self::make(tx, Header { root_info, stripes })
     }
 
     /// A new map with `entries`.
@@ -130,7 +130,9 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
     #[inline]
     pub fn get<'t>(self, tx: &'t Transaction<'_>, key: K::Query<'_>) -> Result<Option<&'t V>> {
         let entry = self.find(tx, K::hash_of(key), key)?;
-        entry.map(|at| Shape::<K, V>::value(tx, at)).transpose()
+        entry
+            .map(|at| LeafLayout::<K, V>::value(tx, at))
+            .transpose()
     }
 
     /// The values of several keys.
@@ -154,7 +156,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         key: K::Query<'_>,
     ) -> Result<Option<&'t mut V>> {
         let entry = self.find(tx, K::hash_of(key), key)?;
-        let value = entry.map(|at| Shape::<K, V>::value_mut(tx, at));
+        let value = entry.map(|at| LeafLayout::<K, V>::value_mut(tx, at));
         value.transpose()
     }
 
@@ -172,7 +174,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
     ///
     /// # Errors
     /// As [`get`](Self::get); [`OutOfMemory`](crate::ErrorKind::OutOfMemory);
-    /// [`KeysCollide`](crate::ErrorKind::KeysCollide); what [`Key::store`] returns.
+    /// [`HashCollision`](crate::ErrorKind::HashCollision); what [`Key::store`] returns.
     pub fn insert(
         self,
         tx: &mut Transaction<'_>,
@@ -180,13 +182,13 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         value: V,
     ) -> Result<Option<V>> {
         let hash = K::hash_of(key);
-        match self.spot(tx, hash, key)? {
+        match self.find_or_reserve(tx, hash, key)? {
             Ok(found) => {
-                let old = Shape::<K, V>::value_mut(tx, found)?;
+                let old = LeafLayout::<K, V>::value_mut(tx, found)?;
                 Ok(Some(std::mem::replace(old, value)))
             }
             Err(vacant) => {
-                self.fill(tx, vacant, hash, key, value)?;
+                self.insert_at(tx, vacant, hash, key, value)?;
                 Ok(None)
             }
         }
@@ -215,12 +217,12 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         make: impl FnOnce() -> V,
     ) -> Result<&'t mut V> {
         let hash = K::hash_of(key);
-        let spot = self.spot(tx, hash, key)?;
-        if let Err(vacant) = spot {
-            self.fill(tx, vacant, hash, key, make())?;
+        let search = self.find_or_reserve(tx, hash, key)?;
+        if let Err(vacant) = search {
+            self.insert_at(tx, vacant, hash, key, make())?;
         }
-        let (Ok(entry) | Err(entry)) = spot;
-        Shape::<K, V>::value_mut(tx, entry)
+        let (Ok(entry) | Err(entry)) = search;
+        LeafLayout::<K, V>::value_mut(tx, entry)
     }
 
     /// Inserts all `entries`.
@@ -242,7 +244,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
     pub fn remove(self, tx: &mut Transaction<'_>, key: K::Query<'_>) -> Result<Option<V>> {
         let hash = K::hash_of(key);
         match self.find(tx, hash, key)? {
-            Some(entry) => self.take_out(tx, entry, hash).map(Some),
+            Some(entry) => self.remove_entry(tx, entry, hash).map(Some),
             None => Ok(None),
         }
     }
@@ -251,7 +253,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
     /// unless the transaction changes nothing.
     pub fn len(self, tx: &Transaction<'_>) -> Result<usize> {
         self.root(tx)?;
-        let sum = stripes::sum(tx, self.stripes())?;
+        let sum = striped_sum::sum(tx, self.stripes())?;
         usize::try_from(sum).ok().or_corrupt(WHAT)
     }
 
@@ -263,7 +265,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
     /// All entries, in an order that means nothing but is the same in each run.
     pub fn iter<'t>(self, tx: &'t Transaction<'t>) -> Result<Iter<'t, K, V>> {
         let (root, _) = self.root(tx)?;
-        Ok(Iter::new(tx, Tour::new(root, Self::FINGERPRINT)))
+        Ok(Iter::new(tx, Traversal::new(root, Self::FINGERPRINT)))
     }
 
     /// All keys, in the order of [`iter`](Self::iter).
@@ -279,11 +281,11 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
     /// The slot that the root's link is in, and the link.
     #[inline]
     fn root(self, tx: &Transaction<'_>) -> Result<(Slot, Link)> {
-        let front = tx.get(Ptr::<Front>::at(self.inner().offset()))?;
-        check_fingerprint(front.fingerprint, Self::FINGERPRINT, WHAT)?;
-        let at = std::mem::offset_of!(Front, root) as u64;
+        let root_info = tx.get(Ptr::<RootInfo>::at(self.inner().offset()))?;
+        check_fingerprint(root_info.fingerprint, Self::FINGERPRINT, WHAT)?;
+        let at = std::mem::offset_of!(RootInfo, root) as u64;
         let root = Slot::root(self.inner().offset().wrapping_add(at));
-        Ok((root, Link(front.root)))
+        Ok((root, Link(root_info.root)))
     }
 
     fn stripes(self) -> Ptr<Stripes> {
@@ -291,8 +293,8 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         Ptr::at(self.inner().offset().wrapping_add(at))
     }
 
-    fn count(self, tx: &mut Transaction<'_>, change: i64) -> Result<()> {
-        stripes::add(tx, self.stripes(), change)
+    fn adjust_len(self, tx: &mut Transaction<'_>, delta: i64) -> Result<()> {
+        striped_sum::add(tx, self.stripes(), delta)
     }
 
     /// The entry that `key`, of this `hash`, has.
@@ -302,34 +304,39 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         let Some((leaf, depth)) = walk(tx, root, link, hash)?.leaf else {
             return Ok(None);
         };
-        let head = leaf::head(tx, leaf, Self::FINGERPRINT, place(hash, depth))?;
-        let index = Shape::<K, V>::find(tx, head, leaf, hash, key)?;
+        let head = leaf::head(tx, leaf, Self::FINGERPRINT, hash_prefix(hash, depth))?;
+        let index = LeafLayout::<K, V>::find(tx, head, leaf, hash, key)?;
         Ok(index.map(|index| (leaf, index)))
     }
 
     /// The entry that `key` has, or one that it can have, if need be after making room.
-    fn spot(self, tx: &mut Transaction<'_>, hash: u64, key: K::Query<'_>) -> Result<Spot> {
+    fn find_or_reserve(
+        self,
+        tx: &mut Transaction<'_>,
+        hash: u64,
+        key: K::Query<'_>,
+    ) -> Result<EntrySearch> {
         loop {
             let (root, link) = self.root(tx)?;
-            let way: Walk = walk(tx, root, link, hash)?;
-            let Some((leaf, depth)) = way.leaf else {
-                let leaf = Self::add_leaf(tx, &way, hash)?;
+            let lookup: Walk = walk(tx, root, link, hash)?;
+            let Some((leaf, depth)) = lookup.leaf else {
+                let leaf = Self::add_leaf(tx, &lookup, hash)?;
                 return Ok(Err((leaf, 0)));
             };
-            let head = leaf::head(tx, leaf, Self::FINGERPRINT, place(hash, depth))?;
-            if let Some(index) = Shape::<K, V>::find(tx, head, leaf, hash, key)? {
+            let head = leaf::head(tx, leaf, Self::FINGERPRINT, hash_prefix(hash, depth))?;
+            if let Some(index) = LeafLayout::<K, V>::find(tx, head, leaf, hash, key)? {
                 return Ok(Ok((leaf, index)));
             }
-            if let Some(index) = Shape::<K, V>::vacant(head) {
+            if let Some(index) = LeafLayout::<K, V>::vacant(head) {
                 return Ok(Err((leaf, index)));
             }
             // Each time the leaf becomes deeper or its node larger, and both have an end.
-            Self::make_room(tx, &way, hash)?;
+            Self::grow_at(tx, &lookup, hash)?;
         }
     }
 
     /// Puts a new entry where none is.
-    fn fill(
+    fn insert_at(
         self,
         tx: &mut Transaction<'_>,
         entry: Entry,
@@ -338,8 +345,8 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         value: V,
     ) -> Result<()> {
         let key = K::store(tx, key)?;
-        Shape::put(tx, entry, (key, value))?;
+        LeafLayout::put(tx, entry, (key, value))?;
         head_mut(tx, entry.0)?.set_tag(entry.1, tag(hash));
-        self.count(tx, 1)
+        self.adjust_len(tx, 1)
     }
 }

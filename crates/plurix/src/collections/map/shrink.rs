@@ -1,20 +1,25 @@
 //! How a map gets rid of things: a leaf that has lost its last entry is freed, and a node that has lost
 //! its last leaf.
 
-use super::leaf::{self, Entry, Shape, head_mut};
-use super::node::{self, Link, walk};
+use super::directory::{self, Link, walk};
+use super::leaf::{self, Entry, LeafLayout, head_mut};
 use super::{HeapMap, WHAT};
-use crate::collections::{Key, stripes};
+use crate::collections::{Key, striped_sum};
 use crate::error::{OrCorrupt as _, Result};
 use crate::plain::Plain;
 use crate::transaction::Transaction;
 
 impl<K: Key, V: Plain> HeapMap<K, V> {
     /// Takes an entry out of the leaf for `hash`; returns its value.
-    pub(super) fn take_out(self, tx: &mut Transaction<'_>, entry: Entry, hash: u64) -> Result<V> {
-        let value = *Shape::<K, V>::value(tx, entry)?;
-        if K::OWNS {
-            let key = *Shape::<K, V>::key(tx, entry)?;
+    pub(super) fn remove_entry(
+        self,
+        tx: &mut Transaction<'_>,
+        entry: Entry,
+        hash: u64,
+    ) -> Result<V> {
+        let value = *LeafLayout::<K, V>::value(tx, entry)?;
+        if K::OWNS_MEMORY {
+            let key = *LeafLayout::<K, V>::key(tx, entry)?;
             key.release(tx)?;
         }
         let head = head_mut(tx, entry.0)?;
@@ -22,7 +27,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         if head.is_empty() {
             self.prune(tx, hash)?;
         }
-        self.count(tx, -1)?;
+        self.adjust_len(tx, -1)?;
         Ok(value)
     }
 
@@ -31,8 +36,8 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         let (root, link) = self.root(tx)?;
         let found = walk(tx, root, link, hash)?;
         if let Some((leaf, depth)) = found.leaf {
-            Shape::<K, V>::free(tx, leaf)?;
-            let slots = tx.get_mut(found.slot.shared(depth)?).or_corrupt(WHAT)?;
+            LeafLayout::<K, V>::free(tx, leaf)?;
+            let slots = tx.get_mut(found.slot.leaf_slots(depth)?).or_corrupt(WHAT)?;
             slots.fill(Link::NONE.0);
         }
         loop {
@@ -47,7 +52,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
                 return Ok(());
             }
             *tx.get_mut(parent.ptr()).or_corrupt(WHAT)? = Link::NONE.0;
-            node::free(tx, node)?;
+            directory::free(tx, node)?;
         }
     }
 
@@ -75,14 +80,14 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         tx: &mut Transaction<'_>,
         mut keep: impl FnMut(&Transaction<'_>, &K, &V) -> Result<bool>,
     ) -> Result<()> {
-        for (leaf, place) in self.collect(tx)?.leaves {
-            let head = leaf::head(tx, leaf, Self::FINGERPRINT, place)?;
-            for index in head.used(Shape::<K, V>::SLOTS) {
-                let key = Shape::<K, V>::key(tx, (leaf, index))?;
-                let value = Shape::<K, V>::value(tx, (leaf, index))?;
+        for (leaf, prefix) in self.allocations(tx)?.leaves {
+            let head = leaf::head(tx, leaf, Self::FINGERPRINT, prefix)?;
+            for index in head.used(LeafLayout::<K, V>::SLOTS) {
+                let key = LeafLayout::<K, V>::key(tx, (leaf, index))?;
+                let value = LeafLayout::<K, V>::value(tx, (leaf, index))?;
                 if !keep(tx, key, value)? {
                     // The place leads to the leaf as the key's hash does.
-                    self.take_out(tx, (leaf, index), place)?;
+                    self.remove_entry(tx, (leaf, index), prefix)?;
                 }
             }
         }
@@ -95,30 +100,30 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
     /// As [`get`](Self::get); [`TooLarge`](crate::ErrorKind::TooLarge), when the transaction ends, if
     /// it changes more than one can: then remove parts of it first.
     pub fn clear(self, tx: &mut Transaction<'_>) -> Result<()> {
-        let census = self.collect(tx)?;
-        for (leaf, place) in census.leaves {
-            if K::OWNS {
-                let head = leaf::head(tx, leaf, Self::FINGERPRINT, place)?;
-                for index in head.used(Shape::<K, V>::SLOTS) {
-                    let key = *Shape::<K, V>::key(tx, (leaf, index))?;
+        let allocations = self.allocations(tx)?;
+        for (leaf, prefix) in allocations.leaves {
+            if K::OWNS_MEMORY {
+                let head = leaf::head(tx, leaf, Self::FINGERPRINT, prefix)?;
+                for index in head.used(LeafLayout::<K, V>::SLOTS) {
+                    let key = *LeafLayout::<K, V>::key(tx, (leaf, index))?;
                     key.release(tx)?;
                 }
             }
-            Shape::<K, V>::free(tx, leaf)?;
+            LeafLayout::<K, V>::free(tx, leaf)?;
         }
-        for node in census.nodes {
-            node::free(tx, node)?;
+        for node in allocations.nodes {
+            directory::free(tx, node)?;
         }
         let (root, _) = self.root(tx)?;
         *tx.get_mut(root.ptr())? = Link::NONE.0;
-        stripes::reset(tx, self.stripes())
+        striped_sum::reset(tx, self.stripes())
     }
 
     /// Frees the map and all that is its own. What its values lead to is the program's to free.
     pub fn destroy(self, tx: &mut Transaction<'_>) -> Result<()> {
         self.clear(tx)?;
-        stripes::destroy(tx, self.stripes())?;
-        tx.get_mut(self.inner())?.front.fingerprint = 0;
+        striped_sum::destroy(tx, self.stripes())?;
+        tx.get_mut(self.inner())?.root_info.fingerprint = 0;
         tx.free(self.inner())
     }
 }

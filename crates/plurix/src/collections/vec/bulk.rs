@@ -1,6 +1,6 @@
 //! Operations on many elements of a vector at once.
 
-use super::{HeapVec, SEGMENTS, WHAT};
+use super::{HeapVec, SEGMENTS_MAX, WHAT};
 use crate::collections::blocks;
 use crate::error::{OrCorrupt as _, Result};
 use crate::plain::Plain;
@@ -9,14 +9,14 @@ use crate::transaction::Transaction;
 
 /// Bytes that are lent as one slice. A slice is read as a whole once all of its pages are here, so a
 /// longer one would be looked at again for each page that has to be fetched.
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// Bytes that are asked for before they are needed.
-const AHEAD_BYTES: usize = 1 << 20;
+const PREFETCH_BYTES: usize = 1 << 20;
 /// Elements of an iterator that are appended together.
 const BATCH: usize = 256;
 
 impl<T: Plain> HeapVec<T> {
-    const PIECE: u64 = match PIECE_BYTES / size_of::<T>() {
+    const CHUNK_LEN: u64 = match CHUNK_BYTES / size_of::<T>() {
         0 => 1,
         count => count as u64,
     };
@@ -26,12 +26,12 @@ impl<T: Plain> HeapVec<T> {
         let mut length = self.len(tx)?;
         let mut rest = values;
         while !rest.is_empty() {
-            let first = self.make_room(tx, length)?;
-            let place = Self::place(length);
-            let room = Self::segment_length(place.segment) - place.index;
-            let count = room.min(Self::PIECE).min(rest.len() as u64);
-            let (now, later) = rest.split_at(count as usize);
-            tx.set_slice(Ptr::slice_at(first.offset(), count), now)
+            let first = self.reserve_slot(tx, length)?;
+            let location = Self::locate(length);
+            let segment_left = Self::segment_length(location.segment) - location.index;
+            let count = segment_left.min(Self::CHUNK_LEN).min(rest.len() as u64);
+            let (chunk, later) = rest.split_at(count as usize);
+            tx.set_slice(Ptr::slice_at(first.offset(), count), chunk)
                 .or_corrupt(WHAT)?;
             length = length.checked_add(count).or_corrupt(WHAT)?;
             rest = later;
@@ -58,7 +58,7 @@ impl<T: Plain> HeapVec<T> {
         }
     }
 
-    /// Calls `look` with all elements in order, in slices as long as they can be lent; the fastest way
+    /// Calls `visit` with all elements in order, in slices as long as they can be lent; the fastest way
     /// to read a vector.
     ///
     /// ```
@@ -75,12 +75,12 @@ impl<T: Plain> HeapVec<T> {
     /// assert_eq!(sum, 5050);
     /// # Ok::<_, plurix::Error>(())
     /// ```
-    pub fn for_each_slice(self, tx: &Transaction<'_>, mut look: impl FnMut(&[T])) -> Result<()> {
+    pub fn for_each_slice(self, tx: &Transaction<'_>, mut visit: impl FnMut(&[T])) -> Result<()> {
         let (mut index, length) = (0, self.len(tx)?);
         while index < length {
             let slice = self.slice_from(tx, index, length)?;
             index += slice.len() as u64;
-            look(slice);
+            visit(slice);
         }
         Ok(())
     }
@@ -93,15 +93,18 @@ impl<T: Plain> HeapVec<T> {
         end: u64,
     ) -> Result<&'t [T]> {
         let first = self.slot(tx, index)?.or_corrupt(WHAT)?;
-        let place = Self::place(index);
-        let room = Self::segment_length(place.segment) - place.index;
-        let here = room.min(end - index);
+        let location = Self::locate(index);
+        let segment_left = Self::segment_length(location.segment) - location.index;
+        let available = segment_left.min(end - index);
         // Pieces begin at multiples of their length, and what follows is on its way meanwhile.
-        let count = here.min(Self::PIECE - place.index % Self::PIECE);
-        let ahead = (AHEAD_BYTES / size_of::<T>()) as u64;
-        if place.index.is_multiple_of(ahead.max(Self::PIECE)) {
-            let ahead = here.min(2 * ahead.max(1));
-            tx.prefetch(Ptr::<[T]>::slice_at(first.offset(), ahead));
+        let count = available.min(Self::CHUNK_LEN - location.index % Self::CHUNK_LEN);
+        let prefetch_len = (PREFETCH_BYTES / size_of::<T>()) as u64;
+        if location
+            .index
+            .is_multiple_of(prefetch_len.max(Self::CHUNK_LEN))
+        {
+            let prefetch_len = available.min(2 * prefetch_len.max(1));
+            tx.prefetch(Ptr::<[T]>::slice_at(first.offset(), prefetch_len));
         }
         tx.get(Ptr::slice_at(first.offset(), count))
             .or_corrupt(WHAT)
@@ -125,7 +128,7 @@ impl<T: Plain> HeapVec<T> {
     /// Frees the memory that no element needs. O(log n).
     pub fn shrink_to_fit(self, tx: &mut Transaction<'_>) -> Result<()> {
         let kept = match self.len(tx)?.checked_sub(1) {
-            Some(last) => Self::place(last).segment + 1,
+            Some(last) => Self::locate(last).segment + 1,
             None => 0,
         };
         self.free_segments(tx, kept)
@@ -146,7 +149,7 @@ impl<T: Plain> HeapVec<T> {
     }
 
     fn free_segments(self, tx: &mut Transaction<'_>, from: usize) -> Result<()> {
-        for segment in from..SEGMENTS {
+        for segment in from..SEGMENTS_MAX {
             let at = self.segment_at(segment);
             let offset = *tx.get(at)?;
             if offset == 0 {

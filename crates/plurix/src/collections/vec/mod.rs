@@ -22,15 +22,15 @@ use crate::transaction::Transaction;
 
 const WHAT: &str = "vector";
 /// Segments that a vector has at most; the last has more elements than any heap.
-const SEGMENTS: usize = 47;
+const SEGMENTS_MAX: usize = 47;
 /// Elements of the first segment take a line at least.
-const FIRST_BYTES: usize = LINE_BYTES;
+const FIRST_SEGMENT_BYTES: usize = LINE_BYTES;
 
 #[crate::plain]
 #[repr(C, align(64))]
 struct Inner {
     fingerprint: u64,
-    segments: [u64; SEGMENTS],
+    segments: [u64; SEGMENTS_MAX],
     length: u64,
     unused: [u64; 7],
 }
@@ -73,20 +73,20 @@ handle!(
 
 /// Where an element is: segment, and index within it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Place {
+struct Location {
     segment: usize,
     index: u64,
 }
 
 impl<T: Plain> HeapVec<T> {
     /// Elements of the first segment: a power of two.
-    const FIRST: u64 = {
+    const FIRST_SEGMENT_LEN: u64 = {
         assert!(size_of::<T>() > 0, "a value in the heap has bytes");
         assert!(
             align_of::<T>() <= LINE_BYTES,
             "elements are aligned to lines"
         );
-        let fit = (FIRST_BYTES / size_of::<T>()) as u64;
+        let fit = (FIRST_SEGMENT_BYTES / size_of::<T>()) as u64;
         if fit == 0 { 1 } else { fit.next_power_of_two() }
     };
 
@@ -94,7 +94,7 @@ impl<T: Plain> HeapVec<T> {
     pub fn create(tx: &mut Transaction<'_>) -> Result<Self> {
         let inner = Inner {
             fingerprint: Self::FINGERPRINT,
-            segments: [0; SEGMENTS],
+            segments: [0; SEGMENTS_MAX],
             length: 0,
             unused: [0; 7],
         };
@@ -104,7 +104,7 @@ impl<T: Plain> HeapVec<T> {
     /// How many elements there are. O(1); reads the length.
     ///
     /// # Errors
-    /// [`ErrorKind::LayoutDiffers`] if this is no vector of `T`, [`ErrorKind::Corrupt`] if it is
+    /// [`ErrorKind::LayoutMismatch`] if this is no vector of `T`, [`ErrorKind::Corrupt`] if it is
     /// damaged, and as [`Transaction::get`].
     #[inline]
     pub fn len(self, tx: &Transaction<'_>) -> Result<u64> {
@@ -170,21 +170,21 @@ impl<T: Plain> HeapVec<T> {
     #[inline]
     pub fn slot(self, tx: &Transaction<'_>, index: u64) -> Result<Option<Ptr<T>>> {
         self.check(tx)?;
-        let place = Self::place(index);
-        if place.segment >= SEGMENTS {
+        let location = Self::locate(index);
+        if location.segment >= SEGMENTS_MAX {
             return Ok(None);
         }
-        let segment = *tx.get(self.segment_at(place.segment))?;
+        let segment = *tx.get(self.segment_at(location.segment))?;
         if segment == 0 {
             return Ok(None);
         }
-        Self::element(segment, place.index).map(Some)
+        Self::element(segment, location.index).map(Some)
     }
 
     /// Appends `value`; returns its index. O(1): no other element moves.
     pub fn push(self, tx: &mut Transaction<'_>, value: T) -> Result<u64> {
         let index = self.len(tx)?;
-        let ptr = self.make_room(tx, index)?;
+        let ptr = self.reserve_slot(tx, index)?;
         tx.set(ptr, value).or_corrupt(WHAT)?;
         *tx.get_mut(self.length_at())? = index + 1;
         Ok(index)
@@ -212,20 +212,20 @@ impl<T: Plain> HeapVec<T> {
     }
 
     /// The pointer to the place of element `index`, in a segment that is made if need be.
-    fn make_room(self, tx: &mut Transaction<'_>, index: u64) -> Result<Ptr<T>> {
-        let place = Self::place(index);
-        if place.segment >= SEGMENTS {
+    fn reserve_slot(self, tx: &mut Transaction<'_>, index: u64) -> Result<Ptr<T>> {
+        let location = Self::locate(index);
+        if location.segment >= SEGMENTS_MAX {
             return Err(corrupt(WHAT));
         }
-        let at = self.segment_at(place.segment);
+        let at = self.segment_at(location.segment);
         let mut segment = *tx.get(at)?;
         if segment == 0 {
-            let bytes = Self::segment_bytes(place.segment);
+            let bytes = Self::segment_bytes(location.segment);
             let bytes = bytes.ok_or(ErrorKind::OutOfMemory { bytes: u64::MAX })?;
             segment = blocks::allocate(tx, bytes)?;
             *tx.get_mut(at)? = segment;
         }
-        Self::element(segment, place.index)
+        Self::element(segment, location.index)
     }
 
     #[inline]
@@ -235,11 +235,11 @@ impl<T: Plain> HeapVec<T> {
     }
 
     #[inline]
-    fn place(index: u64) -> Place {
-        let block = (index / Self::FIRST).saturating_add(1);
+    fn locate(index: u64) -> Location {
+        let block = (index / Self::FIRST_SEGMENT_LEN).saturating_add(1);
         let segment = block.ilog2() as usize;
-        let before = ((1 << segment) - 1) * u128::from(Self::FIRST);
-        Place {
+        let before = ((1 << segment) - 1) * u128::from(Self::FIRST_SEGMENT_LEN);
+        Location {
             segment,
             index: (u128::from(index) - before) as u64,
         }
@@ -247,7 +247,7 @@ impl<T: Plain> HeapVec<T> {
 
     /// Elements of a segment.
     fn segment_length(segment: usize) -> u64 {
-        Self::FIRST << segment
+        Self::FIRST_SEGMENT_LEN << segment
     }
 
     fn segment_bytes(segment: usize) -> Option<usize> {
@@ -280,21 +280,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_follow_each_other_without_gaps() {
+    fn indices_map_to_consecutive_locations() {
         fn check<T: Plain>() {
-            let mut expected = Place {
+            let mut expected = Location {
                 segment: 0,
                 index: 0,
             };
             for index in 0..10_000 {
-                assert_eq!(HeapVec::<T>::place(index), expected, "{index}");
+                assert_eq!(HeapVec::<T>::locate(index), expected, "{index}");
                 expected.index += 1;
                 if expected.index == HeapVec::<T>::segment_length(expected.segment) {
                     expected.segment += 1;
                     expected.index = 0;
                 }
             }
-            HeapVec::<T>::place(u64::MAX);
+            HeapVec::<T>::locate(u64::MAX);
         }
         check::<u8>();
         check::<u64>();

@@ -39,7 +39,7 @@ fn churn(station: &mut Station, slots: Ptr<Slots>, seed: u64) -> Result<()> {
 }
 
 #[test]
-fn stations_share_one_allocator() {
+fn concurrent_alloc_and_free_keep_heap_consistent() {
     let mut cluster = cluster(3, 4 * MIB);
     let slots: Ptr<Slots> = run(&mut cluster.stations()[0], |tx| {
         let slots = tx.alloc([Ptr::null(); SLOTS])?;

@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 
 use plurix_wire::PageNumber;
-use plurix_wire::message::PageRun;
+use plurix_wire::message::PageRange;
 use proptest::prelude::*;
 
 use super::{MIB, all_pages, cluster, run, stations};
-use crate::heap::runs::{ORDER_MAX, entry_at, free_list, offset_of, written_of};
-use crate::heap::scrub;
+use crate::heap::buddy::{ORDER_MAX, dirty_range_of, entry_at, free_list, offset_of};
+use crate::heap::zero_fill;
 use crate::station::Station;
 use crate::{ErrorKind, Ptr, Result};
 
 /// Written in one transaction, well below what a commit can carry.
-const PIECE: u64 = 6 * MIB;
+const FILL_CHUNK_BYTES: u64 = 6 * MIB;
 
-fn make(station: &mut Station, bytes: u64) -> Result<Ptr<[u8]>> {
+fn alloc_zeroed(station: &mut Station, bytes: u64) -> Result<Ptr<[u8]>> {
     station.transaction(|tx| tx.alloc_slice::<u8>(bytes as usize))
 }
 
@@ -27,7 +27,7 @@ fn free(station: &mut Station, block: Ptr<[u8]>) {
 fn fill(station: &mut Station, block: Ptr<[u8]>, range: std::ops::Range<u64>, value: u8) {
     let mut at = range.start;
     while at < range.end {
-        let end = range.end.min(at + PIECE);
+        let end = range.end.min(at + FILL_CHUNK_BYTES);
         let part = block.range(at as usize..end as usize).unwrap();
         run(station, |tx| tx.set_slice(part, &vec![value; part.len()]));
         at = end;
@@ -41,8 +41,8 @@ fn is_all(station: &mut Station, block: Ptr<[u8]>, value: u8) -> bool {
 }
 
 /// Makes a block of `bytes`, fills it and frees it.
-fn soil(station: &mut Station, bytes: u64) -> Ptr<[u8]> {
-    let block = make(station, bytes).unwrap();
+fn dirty_and_free(station: &mut Station, bytes: u64) -> Ptr<[u8]> {
+    let block = alloc_zeroed(station, bytes).unwrap();
     fill(station, block, 0..bytes, 0xee);
     free(station, block);
     block
@@ -57,10 +57,8 @@ fn check(station: &mut Station) {
         for order in 0..=ORDER_MAX {
             let mut block = tx.get(free_list(order))?.first;
             while block != 0 {
-                let written = written_of(tx, block, order)?;
-                for page in
-                    (0..1 << order).filter(|page| !(written.from..written.to).contains(page))
-                {
+                let dirty = dirty_range_of(tx, block, order)?;
+                for page in (0..1 << order).filter(|page| !(dirty.from..dirty.to).contains(page)) {
                     let bytes = Ptr::<[u64]>::slice_at(offset_of(block + page), 512);
                     assert!(tx.get(bytes)?.iter().all(|&word| word == 0));
                 }
@@ -72,10 +70,10 @@ fn check(station: &mut Station) {
 }
 
 #[test]
-fn a_freed_block_larger_than_a_commit_becomes_a_slice_of_zeros() {
+fn reused_block_larger_than_commit_limit_is_zeroed() {
     let ([station], _) = &mut stations(64 * MIB);
-    let used = soil(station, 30 * MIB);
-    let again = make(station, 30 * MIB).unwrap();
+    let used = dirty_and_free(station, 30 * MIB);
+    let again = alloc_zeroed(station, 30 * MIB).unwrap();
     assert_eq!(again.offset(), used.offset());
     assert!(is_all(station, again, 0));
     free(station, again);
@@ -84,9 +82,9 @@ fn a_freed_block_larger_than_a_commit_becomes_a_slice_of_zeros() {
 }
 
 #[test]
-fn several_large_slices_of_zeros_in_one_transaction() {
+fn one_transaction_allocates_several_large_zeroed_slices() {
     let ([station], _) = &mut stations(256 * MIB);
-    soil(station, 90 * MIB);
+    dirty_and_free(station, 90 * MIB);
     let blocks = station.transaction(|tx| {
         let make = |_| tx.alloc_slice::<u8>(20 << 20);
         (0..4).map(make).collect::<Result<Vec<_>>>()
@@ -98,9 +96,9 @@ fn several_large_slices_of_zeros_in_one_transaction() {
 }
 
 #[test]
-fn a_transaction_that_makes_large_zeros_and_aborts_leaves_no_trace() {
+fn aborted_large_allocation_leaves_heap_unchanged() {
     let ([station], _) = &mut stations(64 * MIB);
-    soil(station, 30 * MIB);
+    dirty_and_free(station, 30 * MIB);
     let before = station.check_heap().unwrap();
     let aborted = station.transaction(|tx| {
         tx.alloc_slice::<u8>(30 << 20)?;
@@ -112,40 +110,43 @@ fn a_transaction_that_makes_large_zeros_and_aborts_leaves_no_trace() {
 }
 
 #[test]
-fn what_a_station_zeroed_before_it_died_serves_the_next() {
+fn partial_zeroing_is_continued_by_another_station() {
     let ([first, second], _) = &mut stations(64 * MIB);
-    let used = soil(first, 30 * MIB);
+    let used = dirty_and_free(first, 30 * MIB);
     let pages = (30 * MIB / 4096) as u32;
-    let run = PageRun::new(PageNumber::of(used.offset()), pages);
-    let once = |station: &mut Station| station.transaction(|tx| scrub(tx, run));
-    assert!(once(first).unwrap());
+    let range = PageRange::new(PageNumber::containing(used.offset()), pages);
+    let zero_chunk = |station: &mut Station| station.transaction(|tx| zero_fill(tx, range));
+    assert!(zero_chunk(first).unwrap());
     // It goes no further; nothing is lost.
     check(second);
     assert_eq!(second.usage().unwrap().free_pages, all_pages(second));
-    let again = make(second, 30 * MIB).unwrap();
+    let again = alloc_zeroed(second, 30 * MIB).unwrap();
     assert!(is_all(second, again, 0));
     first.latest().unwrap();
-    assert!(!once(first).unwrap(), "what is allocated is left alone");
+    assert!(
+        !zero_chunk(first).unwrap(),
+        "what is allocated is left alone"
+    );
     check(first);
 }
 
 #[test]
-fn pages_that_were_never_written_are_not_written_to_make_them_zero() {
+fn zeroing_skips_pages_that_are_already_zero() {
     let ([station], _) = &mut stations(512 * MIB);
-    let sparse = make(station, 200 * MIB).unwrap();
+    let sparse = alloc_zeroed(station, 200 * MIB).unwrap();
     fill(station, sparse, 100 * MIB..100 * MIB + 4096, 7);
     free(station, sparse);
     let before = station.statistics();
-    let again = make(station, 200 * MIB).unwrap();
+    let again = alloc_zeroed(station, 200 * MIB).unwrap();
     // Each piece is noted, one of them has bytes.
     assert!(station.statistics().commits - before.commits <= 200 / 4 + 1);
     assert!(is_all(station, again, 0));
 }
 
 #[test]
-fn to_free_and_make_large_zeros_in_one_transaction_is_too_much() {
+fn large_free_and_realloc_in_one_transaction_is_too_large() {
     let ([station], _) = &mut stations(256 * MIB);
-    let block = make(station, 60 * MIB).unwrap();
+    let block = alloc_zeroed(station, 60 * MIB).unwrap();
     fill(station, block, 0..60 * MIB, 1);
     let exchanged = station.transaction(|tx| {
         tx.free(block)?;
@@ -161,14 +162,14 @@ fn to_free_and_make_large_zeros_in_one_transaction_is_too_much() {
 }
 
 #[test]
-fn stations_that_make_large_zeros_at_once_all_get_them() {
+fn concurrent_large_allocations_are_all_zeroed() {
     let mut cluster = cluster(3, 256 * MIB);
-    soil(&mut cluster.stations()[0], 100 * MIB);
+    dirty_and_free(&mut cluster.stations()[0], 100 * MIB);
     std::thread::scope(|scope| {
         for (value, station) in (1..).zip(cluster.stations()) {
             scope.spawn(move || {
                 for _ in 0..3 {
-                    let block = make(station, 20 * MIB).unwrap();
+                    let block = alloc_zeroed(station, 20 * MIB).unwrap();
                     assert!(is_all(station, block, 0));
                     fill(station, block, 0..20 * MIB, value);
                     assert!(is_all(station, block, value));
@@ -186,7 +187,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(8))]
 
     #[test]
-    fn slices_of_any_length_begin_as_zeros_and_nothing_is_lost(
+    fn random_slices_start_zeroed_and_do_not_leak(
         steps in prop::collection::vec((0usize..2, 0u8..8, any::<[u64; 3]>()), 1..24)
     ) {
         let mut cluster = cluster(2, 160 * MIB);
@@ -197,8 +198,8 @@ proptest! {
             let chosen = blocks.values().nth(first as usize % blocks.len().max(1)).copied();
             match (what, chosen) {
                 (0..3, _) => {
-                    let most = if second % 2 == 0 { 50 * MIB } else { 3 * MIB };
-                    match make(station, (first % most).max(4096)) {
+                    let max_bytes = if second % 2 == 0 { 50 * MIB } else { 3 * MIB };
+                    match alloc_zeroed(station, (first % max_bytes).max(4096)) {
                         Ok(block) => {
                             prop_assert!(is_all(station, block, 0));
                             blocks.insert(block.offset(), block);

@@ -1,11 +1,11 @@
 //! Tests of the heap's management, on a cluster in this process with a small heap.
 
 mod concurrent;
-mod damage;
+mod corruption;
 mod large;
-mod names;
+mod out_of_memory;
 mod property;
-mod run_out;
+mod roots;
 
 use crate::station::Station;
 use crate::{Cluster, ClusterOptions, ErrorKind, Ptr, Result, Transaction};
@@ -46,29 +46,29 @@ fn all_pages(station: &mut Station) -> u64 {
 }
 
 #[test]
-fn a_new_heap_is_empty_and_consistent() {
+fn new_heap_is_empty_and_consistent() {
     let ([station], _) = &mut stations(8 * MIB);
     let report = station.check_heap().unwrap();
     assert_eq!(report.usage.heap_bytes, 8 * MIB);
     assert_eq!(report.usage.free_pages, report.usage.program_pages);
     assert_eq!((report.usage.blocks, report.usage.allocated_bytes), (0, 0));
-    assert_eq!((report.slabs, report.runs, report.roots), (0, 0, 0));
+    assert_eq!((report.slabs, report.extents, report.roots), (0, 0, 0));
 }
 
 #[test]
-fn laying_out_the_largest_heap_changes_a_handful_of_pages() {
+fn initializing_large_heap_touches_few_pages() {
     let mut options = ClusterOptions::new(1);
     options.server.heap_bytes = Some(1 << 40);
     let mut cluster = Cluster::start(options).unwrap();
     let station = &mut cluster.stations()[0];
     assert!(station.statistics().misses < 64);
     let report = station.check_heap().unwrap();
-    assert!(report.free_runs <= 56);
+    assert!(report.free_blocks <= 56);
     assert_eq!(report.usage.free_pages, report.usage.program_pages);
 }
 
 #[test]
-fn values_come_back_from_another_station() {
+fn other_station_can_read_and_free_allocations() {
     let ([first, second], _) = &mut stations(8 * MIB);
     let (value, slice) = run(first, |tx| {
         Ok((tx.alloc(77u64)?, tx.alloc_slice_from(&[1u32, 2, 3])?))
@@ -86,7 +86,7 @@ fn values_come_back_from_another_station() {
 }
 
 #[test]
-fn an_aborted_transaction_leaves_no_trace() {
+fn aborted_transaction_leaves_heap_unchanged() {
     let ([station], _) = &mut stations(8 * MIB);
     let kept = run(station, |tx| tx.alloc([5u64; 8]));
     let before = station.check_heap().unwrap();
@@ -105,7 +105,7 @@ fn an_aborted_transaction_leaves_no_trace() {
 }
 
 #[test]
-fn slices_are_zero_even_where_something_else_was() {
+fn slices_in_reused_memory_are_zeroed() {
     let ([station], _) = &mut stations(8 * MIB);
     for bytes in [1, 16, 100, 2016, 2017, 4096, 4097, 100_000, 3_000_000] {
         run(station, |tx| {
@@ -122,7 +122,7 @@ fn slices_are_zero_even_where_something_else_was() {
 }
 
 #[test]
-fn memory_that_was_never_written_is_not_written_to_make_it_zero() {
+fn unused_memory_is_not_zeroed_again() {
     let ([station], _) = &mut stations(64 * MIB);
     let used = run(station, |tx| tx.alloc_slice_from(&[1u8; 10_000]));
     run(station, |tx| tx.free(used));
@@ -135,7 +135,7 @@ fn memory_that_was_never_written_is_not_written_to_make_it_zero() {
 }
 
 #[test]
-fn slices_without_values_take_no_room() {
+fn empty_slices_use_no_memory() {
     let ([station], _) = &mut stations(8 * MIB);
     run(station, |tx| {
         let empty = tx.alloc_slice::<u64>(0)?;
@@ -150,7 +150,7 @@ fn slices_without_values_take_no_room() {
 }
 
 #[test]
-fn values_are_aligned_and_blocks_of_whole_lines_share_none() {
+fn allocations_are_aligned_to_type_and_cache_line() {
     #[crate::plain]
     #[repr(C, align(64))]
     struct Line([u8; 64]);
@@ -177,7 +177,7 @@ fn values_are_aligned_and_blocks_of_whole_lines_share_none() {
 }
 
 #[test]
-fn stations_allocating_at_once_do_not_conflict() {
+fn concurrent_allocations_do_not_conflict() {
     let (pair, _) = &mut stations::<2>(16 * MIB);
     // The first allocation of an arena takes pages from all; after it the stations are apart.
     for station in pair.iter_mut() {
@@ -205,7 +205,7 @@ fn stations_allocating_at_once_do_not_conflict() {
 }
 
 #[test]
-fn a_heap_is_found_as_it_was_left() {
+fn heap_persists_across_restart() {
     let directory = tempfile::tempdir().unwrap();
     let options = || {
         let mut options = ClusterOptions::new(1).in_dir(directory.path());

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::{MIB, cluster, is_out_of_memory, run};
-use crate::heap::classes::Shape;
+use crate::heap::size_classes::AllocRequest;
 use crate::station::Station;
 use crate::{ErrorKind, Ptr, Result};
 
 /// What is done with a block: which thing, to which, and how.
-type Step = (u8, usize, u8);
+type Operation = (u8, usize, u8);
 
 /// What a station does in one transaction, and whether that commits.
-type Program = (usize, Vec<Step>, bool);
+type Program = (usize, Vec<Operation>, bool);
 
 /// What the heap should hold: blocks by offset, each filled with one byte.
 #[derive(Debug, Clone, Default)]
@@ -40,27 +40,31 @@ impl Model {
     fn bytes(&self) -> u64 {
         let rounded = self.0.values().map(|(block, _)| {
             let bytes = block.len() as u64;
-            let shape = Shape { bytes, align: 1 };
-            match shape.class() {
-                Some(class) => u64::from(crate::heap::classes::CLASS_BYTES[class]),
-                None => shape.pages() * 4096,
+            let request = AllocRequest { bytes, align: 1 };
+            match request.class() {
+                Some(class) => u64::from(crate::heap::size_classes::CLASS_BYTES[class]),
+                None => request.pages() * 4096,
             }
         });
         rounded.sum()
     }
 }
 
-fn execute(station: &mut Station, model: &Model, (_, steps, commits): &Program) -> Result<Model> {
+fn execute(
+    station: &mut Station,
+    model: &Model,
+    (_, operations, commits): &Program,
+) -> Result<Model> {
     // The model knows what the other stations did, so this one must.
     station.latest()?;
     station.transaction(|tx| {
         let mut model = model.clone();
-        for &(what, number, fill) in steps {
+        for &(what, number, fill) in operations {
             match what {
                 0..4 => {
                     // Small ones, and now and then larger ones.
-                    let most = [200, 200, 200, 200, 2100, 2100, 20_000, 20_000, 300_000];
-                    let bytes = number / most.len() % most[number % most.len()];
+                    let max_bytes = [200, 200, 200, 200, 2100, 2100, 20_000, 20_000, 300_000];
+                    let bytes = number / max_bytes.len() % max_bytes[number % max_bytes.len()];
                     let block = match fill {
                         0..128 => tx.alloc_slice(bytes),
                         _ => tx.alloc_slice_from(&vec![fill; bytes]),
@@ -113,7 +117,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn the_heap_does_what_the_model_does(
+    fn allocator_matches_model(
         stations in 1usize..=3,
         programs in prop::collection::vec(
             (
@@ -144,6 +148,6 @@ proptest! {
         let report = station.check_heap().unwrap();
         prop_assert_eq!((report.usage.blocks, report.usage.allocated_bytes), (0, 0));
         prop_assert_eq!(report.usage.free_pages, report.usage.program_pages);
-        prop_assert_eq!(report.runs, 0);
+        prop_assert_eq!(report.extents, 0);
     }
 }

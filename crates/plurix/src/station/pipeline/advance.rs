@@ -4,43 +4,43 @@ use std::sync::Arc;
 
 use plurix_protocol::station::Outcome;
 use plurix_wire::WriteSet;
-use plurix_wire::message::{COMMIT_BYTES_MAX, CommitRefusal};
+use plurix_wire::message::{COMMIT_BYTES_MAX, CommitRejection};
 use tracing::{debug, debug_span};
 
-use super::job::keep_unheard;
-use super::{InFlight, Job, Waiting};
+use super::submission::store_unreported;
+use super::{AnySubmission, InFlight, Queued};
 use crate::error::{Error, ErrorKind, Result};
 use crate::station::Station;
-use crate::station::run::Patience;
-use crate::transaction::{Begun, Effects};
+use crate::station::transaction_loop::RetryState;
+use crate::transaction::{AttemptStart, CommitCallbacks};
 
 /// So many requests are sent together while others are under way.
-const SENT_TOGETHER: u32 = 8;
+const SEND_BATCH: u32 = 8;
 /// One that was refused so often runs alone, where it backs off and may ask for its turn.
-const REFUSALS_MAX: u32 = 3;
+const REJECTIONS_MAX: u32 = 3;
 
 /// How far the oldest waiting submission got.
-enum Step {
+enum LaunchResult {
     /// It is in flight, or settled.
     Done,
     /// Others have to be answered first.
     Blocked,
     /// It has to run with nothing in flight.
-    Alone,
+    Unpipelined,
 }
 
 impl Station {
     /// Runs the closures that wait, as far as there is room.
     pub(super) fn advance(&mut self) -> Result<()> {
-        while !self.pipeline.waiting.is_empty() {
+        while !self.pipeline.queued.is_empty() {
             match self.launch()? {
-                Step::Done => {}
-                Step::Blocked => self.await_answers()?,
-                Step::Alone => {
+                LaunchResult::Done => {}
+                LaunchResult::Blocked => self.await_responses()?,
+                LaunchResult::Unpipelined => {
                     while !self.pipeline.in_flight.is_empty() {
-                        self.await_answers()?;
+                        self.await_responses()?;
                     }
-                    self.run_alone();
+                    self.run_unpipelined();
                 }
             }
         }
@@ -48,87 +48,87 @@ impl Station {
     }
 
     /// Waits until something in flight is settled; if nothing is, there is nothing to wait for.
-    pub(super) fn await_answers(&mut self) -> Result<()> {
+    pub(super) fn await_responses(&mut self) -> Result<()> {
         let before = self.pipeline.in_flight.len();
         while !self.pipeline.in_flight.is_empty() && self.pipeline.in_flight.len() == before {
             self.pipeline.unsent = 0;
             let mut driver = self.shared.driver();
-            driver.wait(None, |machine| machine.has_answers())?;
-            driver.machine.absorb(&mut self.pages);
+            driver.wait(None, |machine| machine.has_outcomes())?;
+            driver.machine.apply_updates(&mut self.pages);
             drop(driver);
-            self.settle_answers();
+            self.settle_responses();
         }
         Ok(())
     }
 
     /// Begins the oldest that waits.
-    fn launch(&mut self) -> Result<Step> {
-        if self.pipeline.waiting[0].refusals >= REFUSALS_MAX {
-            return Ok(Step::Alone);
+    fn launch(&mut self) -> Result<LaunchResult> {
+        if self.pipeline.queued[0].rejections >= REJECTIONS_MAX {
+            return Ok(LaunchResult::Unpipelined);
         }
         let mut driver = self.shared.driver();
-        driver.check()?;
-        driver.freshen()?;
-        driver.machine.absorb(&mut self.pages);
-        if driver.machine.has_answers() {
+        driver.check_usable()?;
+        driver.poll_if_stale()?;
+        driver.machine.apply_updates(&mut self.pages);
+        if driver.machine.has_outcomes() {
             drop(driver);
-            self.settle_answers();
+            self.settle_responses();
             driver = self.shared.driver();
         }
-        if !driver.machine.may_submit() {
-            return Ok(Step::Blocked);
+        if !driver.machine.can_submit() {
+            return Ok(LaunchResult::Blocked);
         }
-        let begun = if self.pipeline.in_flight.is_empty() {
-            Begun::on(&mut driver, &mut self.pages)?
+        let start = if self.pipeline.in_flight.is_empty() {
+            AttemptStart::begin(&mut driver, &mut self.pages)?
         } else if driver.machine.begin(&mut self.pages).is_some() {
-            Begun::of(&driver)
+            AttemptStart::current(&driver)
         } else {
-            return Ok(Step::Blocked);
+            return Ok(LaunchResult::Blocked);
         };
-        driver.tally.attempt(self.statistics.restarts);
+        driver.metrics.record_attempt(self.statistics.restarts);
         drop(driver);
-        self.attempt_oldest(begun)
+        self.attempt_oldest(start)
     }
 
     /// Runs the closure of the oldest that waits, in a transaction that has begun.
-    fn attempt_oldest(&mut self, begun: Begun) -> Result<Step> {
-        let waiting = self.pipeline.waiting.pop_front();
-        let mut waiting = Unfinished(waiting);
-        let job = Arc::clone(waiting.job());
+    fn attempt_oldest(&mut self, start: AttemptStart) -> Result<LaunchResult> {
+        let queued = self.pipeline.queued.pop_front();
+        let mut queued = PanicGuard(queued);
+        let submission = Arc::clone(queued.submission());
         let is_pipelined = !self.pipeline.in_flight.is_empty();
-        let span = debug_span!(target: "plurix::pipeline", "attempt", snapshot = begun.snapshot.0);
+        let span = debug_span!(target: "plurix::pipeline", "attempt", snapshot = start.snapshot.0);
         let executed = span.in_scope(|| {
             self.execute(
-                begun,
-                &mut |tx| job.run(tx),
-                &Patience::default(),
+                start,
+                &mut |tx| submission.run(tx),
+                &RetryState::default(),
                 is_pipelined,
             )
         });
-        let waiting = waiting.0.take().expect("not finished yet");
-        drop(job);
-        let answer = executed.effects().map(|effects| match effects {
+        let queued = queued.0.take().expect("not finished yet");
+        drop(submission);
+        let request = executed.effects().map(|effects| match effects {
             Some(effects) => (self.pages.write_set(), effects),
             // It is no less read for that: what it has seen may come to nothing.
             None => Default::default(),
         });
-        let answer = answer.filter(|(writes, _)| writes.as_bytes().len() <= COMMIT_BYTES_MAX);
-        let Some((writes, effects)) = answer else {
+        let request = request.filter(|(writes, _)| writes.as_bytes().len() <= COMMIT_BYTES_MAX);
+        let Some((writes, effects)) = request else {
             self.shared.driver().machine.abort(&mut self.pages);
-            self.pipeline.waiting.push_front(waiting);
-            return Ok(Step::Alone);
+            self.pipeline.queued.push_front(queued);
+            return Ok(LaunchResult::Unpipelined);
         };
         if writes.is_empty() && !is_pipelined {
             self.end_read();
-            self.settle(waiting.job, None, effects);
+            self.settle(queued.submission, None, effects);
         } else {
-            self.send(waiting, writes, effects);
+            self.send(queued, writes, effects);
         }
-        Ok(Step::Done)
+        Ok(LaunchResult::Done)
     }
 
     /// Asks the leader for what has run.
-    fn send(&mut self, waiting: Waiting, writes: WriteSet, on_commit: Effects) {
+    fn send(&mut self, queued: Queued, writes: WriteSet, on_commit: CommitCallbacks) {
         let reads = self.pages.read_set();
         if writes.is_empty() {
             self.pages.rollback();
@@ -137,29 +137,29 @@ impl Station {
         let mut driver = self.shared.driver();
         let Some(sequence) = driver.machine.submit(reads, writes, &mut self.pages) else {
             // The life in which it ran has ended: it runs again in the next one.
-            self.pipeline.waiting.push_front(waiting);
+            self.pipeline.queued.push_front(queued);
             return;
         };
         self.pipeline.unsent += 1;
         // The leader has nothing else of this station to do, or enough has been collected.
-        if self.pipeline.in_flight.is_empty() || self.pipeline.unsent >= SENT_TOGETHER {
-            driver.dispatch();
+        if self.pipeline.in_flight.is_empty() || self.pipeline.unsent >= SEND_BATCH {
+            driver.send_pending();
             self.pipeline.unsent = 0;
         }
         drop(driver);
         self.pipeline.in_flight.push_back(InFlight {
             sequence,
-            waiting,
+            queued,
             on_commit,
             writes: changes,
         });
     }
 
     /// Takes what the machine has settled.
-    fn settle_answers(&mut self) {
+    fn settle_responses(&mut self) {
         loop {
             let mut driver = self.shared.driver();
-            let Some((sequence, outcome)) = driver.machine.next_settled() else {
+            let Some((sequence, outcome)) = driver.machine.poll_outcome() else {
                 return;
             };
             let oldest = self.pipeline.in_flight.pop_front();
@@ -167,106 +167,115 @@ impl Station {
             assert_eq!(oldest.sequence, sequence, "in the order of submission");
             match outcome {
                 Outcome::Committed(number) if oldest.writes => {
-                    driver.tally.settled();
+                    driver.metrics.record_pipelined_commit();
                     self.statistics.commits += 1;
                     self.statistics.last_commit = number;
                 }
                 Outcome::Committed(_) => {
-                    driver.tally.read();
+                    driver.metrics.record_read();
                     self.statistics.reads += 1;
                 }
-                Outcome::Refused(_) | Outcome::Lost | Outcome::Unknown => {}
+                Outcome::Rejected(_) | Outcome::SessionLost | Outcome::Unknown => {}
             }
             drop(driver);
             debug!(target: "plurix::pipeline", sequence = sequence.0, ?outcome, "settled");
             match outcome {
-                Outcome::Committed(_) => self.settle(oldest.waiting.job, None, oldest.on_commit),
-                Outcome::Refused(why) => self.run_again(oldest.waiting, why),
-                Outcome::Lost => self.run_again(oldest.waiting, CommitRefusal::Behind),
+                Outcome::Committed(_) => {
+                    self.settle(oldest.queued.submission, None, oldest.on_commit)
+                }
+                Outcome::Rejected(reason) => self.requeue(oldest.queued, reason),
+                Outcome::SessionLost => {
+                    self.requeue(oldest.queued, CommitRejection::PredecessorRejected)
+                }
                 Outcome::Unknown => {
                     let error = ErrorKind::OutcomeUnknown.into();
-                    self.settle(oldest.waiting.job, Some(error), Vec::new());
+                    self.settle(oldest.queued.submission, Some(error), Vec::new());
                 }
             }
         }
     }
 
     /// A submission was refused: it and all behind it wait again, in their order.
-    fn run_again(&mut self, mut first: Waiting, why: CommitRefusal) {
-        first.refusals += match why {
-            CommitRefusal::Conflict(_) | CommitRefusal::Behind => 1,
-            CommitRefusal::LogFull => REFUSALS_MAX,
+    fn requeue(&mut self, mut first: Queued, reason: CommitRejection) {
+        first.rejections += match reason {
+            CommitRejection::Conflict(_) | CommitRejection::PredecessorRejected => 1,
+            CommitRejection::LogFull => REJECTIONS_MAX,
         };
-        let behind = self.pipeline.in_flight.drain(..).map(|other| other.waiting);
-        let again: Vec<_> = std::iter::once(first).chain(behind).collect();
+        let later = self.pipeline.in_flight.drain(..).map(|other| other.queued);
+        let again: Vec<_> = std::iter::once(first).chain(later).collect();
         self.statistics.restarts += again.len() as u64;
         debug!(target: "plurix::pipeline", count = again.len(), "run again");
-        for waiting in again.into_iter().rev() {
-            self.pipeline.waiting.push_front(waiting);
+        for queued in again.into_iter().rev() {
+            self.pipeline.queued.push_front(queued);
         }
     }
 
     /// Runs the oldest that waits as an ordinary transaction.
-    fn run_alone(&mut self) {
-        let mut waiting = Unfinished(self.pipeline.waiting.pop_front());
-        let job = Arc::clone(waiting.job());
-        let ended = self.run(&mut |tx| job.run(tx));
-        drop(waiting.0.take());
-        self.settle(job, ended.err(), Vec::new());
+    fn run_unpipelined(&mut self) {
+        let mut queued = PanicGuard(self.pipeline.queued.pop_front());
+        let submission = Arc::clone(queued.submission());
+        let result = self.run(&mut |tx| submission.run(tx));
+        drop(queued.0.take());
+        self.settle(submission, result.err(), Vec::new());
     }
 
     /// A submission has come to its end.
-    fn settle(&mut self, job: Arc<dyn Job>, error: Option<Error>, effects: Effects) {
-        job.settle(error);
+    fn settle(
+        &mut self,
+        submission: Arc<dyn AnySubmission>,
+        error: Option<Error>,
+        effects: CommitCallbacks,
+    ) {
+        submission.settle(error);
         effects.into_iter().for_each(|effect| effect());
         // Only the handle would have another reference.
-        if Arc::strong_count(&job) == 1
-            && let Some(error) = job.take_error()
+        if Arc::strong_count(&submission) == 1
+            && let Some(error) = submission.take_error()
         {
-            keep_unheard(&self.pipeline.unheard, error);
+            store_unreported(&self.pipeline.unreported, error);
         }
     }
 
     /// The station cannot go on: nobody learns what becomes of what is in flight, and what waits is not
     /// run.
     pub(super) fn fail(&mut self, error: Error) {
-        self.settle_answers();
-        if self.pipeline.waiting.is_empty() {
-            keep_unheard(&self.pipeline.unheard, error);
-            self.lose_all(None);
+        self.settle_responses();
+        if self.pipeline.queued.is_empty() {
+            store_unreported(&self.pipeline.unreported, error);
+            self.abandon_all(None);
         } else {
-            self.lose_all(Some(error));
+            self.abandon_all(Some(error));
         }
     }
 
-    /// The oldest that waits is told `why`.
-    fn lose_all(&mut self, mut why: Option<Error>) {
+    /// The oldest that waits is told `reason`.
+    fn abandon_all(&mut self, mut reason: Option<Error>) {
         if !self.pipeline.in_flight.is_empty() {
             self.shared.driver().abandon_pipeline(&mut self.pages);
         }
         // The machine says of each that its outcome is unknown.
-        self.settle_answers();
-        let not_run: Vec<_> = self.pipeline.waiting.drain(..).collect();
-        for waiting in not_run {
-            let error = why.take().unwrap_or_else(|| ErrorKind::NotRun.into());
-            self.settle(waiting.job, Some(error), Vec::new());
+        self.settle_responses();
+        let not_run: Vec<_> = self.pipeline.queued.drain(..).collect();
+        for queued in not_run {
+            let error = reason.take().unwrap_or_else(|| ErrorKind::NotRun.into());
+            self.settle(queued.submission, Some(error), Vec::new());
         }
     }
 }
 
 /// A submission that is settled as not run if its closure panics.
-struct Unfinished(Option<Waiting>);
+struct PanicGuard(Option<Queued>);
 
-impl Unfinished {
-    fn job(&mut self) -> &Arc<dyn Job> {
-        &self.0.as_ref().expect("not finished yet").job
+impl PanicGuard {
+    fn submission(&mut self) -> &Arc<dyn AnySubmission> {
+        &self.0.as_ref().expect("not finished yet").submission
     }
 }
 
-impl Drop for Unfinished {
+impl Drop for PanicGuard {
     fn drop(&mut self) {
-        if let Some(waiting) = &self.0 {
-            waiting.job.settle(Some(ErrorKind::NotRun.into()));
+        if let Some(queued) = &self.0 {
+            queued.submission.settle(Some(ErrorKind::NotRun.into()));
         }
     }
 }

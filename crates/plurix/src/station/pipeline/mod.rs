@@ -11,7 +11,7 @@
 //! protocol has to do with it is in `plurix_protocol`'s `station/pipeline.rs`.
 
 mod advance;
-mod job;
+mod submission;
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -21,33 +21,33 @@ use plurix_wire::CommitSequence;
 
 use crate::error::{ErrorKind, Result};
 use crate::station::Station;
-use crate::transaction::{Effects, Transaction};
-pub use job::Commit;
-use job::{Job, Submission, Unheard};
+use crate::transaction::{CommitCallbacks, Transaction};
+pub use submission::Commit;
+use submission::{AnySubmission, Submission, UnreportedError};
 
 /// The submissions of one station that are not settled.
 #[derive(Default)]
 pub(crate) struct Pipeline {
     /// Their closures are to run, in this order.
-    waiting: VecDeque<Waiting>,
+    queued: VecDeque<Queued>,
     /// Their closures have run, and the leader was asked.
     in_flight: VecDeque<InFlight>,
     /// Requests that were not handed to the connection yet.
     unsent: u32,
     /// The first error that nobody asked for, because the handle of its submission was dropped.
-    unheard: Unheard,
+    unreported: UnreportedError,
 }
 
-struct Waiting {
-    job: Arc<dyn Job>,
+struct Queued {
+    submission: Arc<dyn AnySubmission>,
     /// How often it was refused.
-    refusals: u32,
+    rejections: u32,
 }
 
 struct InFlight {
     sequence: CommitSequence,
-    waiting: Waiting,
-    on_commit: Effects,
+    queued: Queued,
+    on_commit: CommitCallbacks,
     writes: bool,
 }
 
@@ -59,7 +59,7 @@ impl fmt::Debug for Pipeline {
 
 impl Pipeline {
     fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.in_flight.is_empty()
+        self.queued.is_empty() && self.in_flight.is_empty()
     }
 }
 
@@ -99,14 +99,14 @@ impl Station {
         body: impl FnMut(&mut Transaction<'_>) -> Result<R> + Send + 'static,
     ) -> Commit<R> {
         let submission = Arc::new(Submission::new(body));
-        self.pipeline.waiting.push_back(Waiting {
-            job: Arc::clone(&submission) as Arc<dyn Job>,
-            refusals: 0,
+        self.pipeline.queued.push_back(Queued {
+            submission: Arc::clone(&submission) as Arc<dyn AnySubmission>,
+            rejections: 0,
         });
         if let Err(error) = self.advance() {
             self.fail(error);
         }
-        Commit::new(submission, Arc::clone(&self.pipeline.unheard))
+        Commit::new(submission, Arc::clone(&self.pipeline.unreported))
     }
 
     /// Waits until everything that was submitted is settled.
@@ -118,20 +118,20 @@ impl Station {
         while !self.pipeline.is_empty() {
             self.progress();
         }
-        job::take_unheard(&self.pipeline.unheard).map_or(Ok(()), Err)
+        submission::take_unreported(&self.pipeline.unreported).map_or(Ok(()), Err)
     }
 
     /// How many submissions are not settled yet.
     #[must_use]
     pub fn submitted(&self) -> usize {
-        self.pipeline.waiting.len() + self.pipeline.in_flight.len()
+        self.pipeline.queued.len() + self.pipeline.in_flight.len()
     }
 
     /// Settles everything that was submitted before something that has to be alone.
-    pub(crate) fn empty_pipeline(&mut self) -> Result<()> {
+    pub(crate) fn drain_pipeline(&mut self) -> Result<()> {
         while !self.pipeline.is_empty() {
             self.advance()
-                .and_then(|()| self.await_answers())
+                .and_then(|()| self.await_responses())
                 .inspect_err(|_| self.fail(ErrorKind::NotRun.into()))?;
         }
         Ok(())
@@ -139,7 +139,7 @@ impl Station {
 
     /// Waits until something was settled. What goes wrong is told by the submissions.
     fn progress(&mut self) {
-        let progressed = self.advance().and_then(|()| self.await_answers());
+        let progressed = self.advance().and_then(|()| self.await_responses());
         if let Err(error) = progressed {
             self.fail(error);
         }

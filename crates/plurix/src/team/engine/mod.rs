@@ -17,35 +17,35 @@ mod suspension;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use plurix_memory::{CommonMemory, View};
-use plurix_net::{Connection, GLANCES, NetError, Spinner};
+use plurix_memory::{HostMemory, View};
+use plurix_net::{Connection, NetError, SHM_POLLS_PER_SOCKET_POLL, Spinner};
 use plurix_protocol::Time;
-use plurix_protocol::team::{Boundary, Brought, Command, Error as ProtocolError, Peer};
+use plurix_protocol::team::{BarrierKind, Command, Contributions, Error as ProtocolError, Peer};
 use plurix_wire::message::peer::ToPeer;
-use plurix_wire::message::recovery_line::{Cut, LineState};
+use plurix_wire::message::team_checkpoint::{CheckpointBarrier, TeamCheckpointState};
 use plurix_wire::{CommitNumber, PageNumber, Rank};
 use rustix::event::PollFlags;
 
 use crate::team::TeamError;
-use crate::team::courier::Courier;
-use crate::team::gate::Sockets;
+use crate::team::checkpoint::Checkpoints;
+use crate::team::datagram_transport::DatagramTransport;
 use crate::team::mesh::Links;
-use crate::team::monitor::{Drive, Monitor};
-use crate::team::recovery_line::Lines;
+use crate::team::monitor::{Monitor, StateMachine};
+use crate::team::poller::EpollPoller;
 use crate::team::region_counts::RegionTable;
-use crate::team::waits::ns;
+use crate::team::wait_time::ns;
 pub use counts::Counts;
-pub(super) use suspension::Bench;
+pub(super) use suspension::ParkedWorkers;
 
 /// A worker that others have taken the processor from sleeps at once for no longer than this: it may be
 /// the one that answers for its station.
-const REST_MAX: Duration = Duration::from_millis(4);
+const SPIN_BACKOFF_MAX: Duration = Duration::from_millis(4);
 
 /// What ties a station to one formation of its team.
-pub(super) struct Ties {
+pub(super) struct EpochResources {
     pub(super) links: Links,
-    pub(super) courier: Option<Courier>,
-    pub(super) lines: Lines,
+    pub(super) datagrams: Option<DatagramTransport>,
+    pub(super) checkpoints: Checkpoints,
 }
 
 /// What whoever has the baton has.
@@ -53,85 +53,85 @@ pub(super) struct Core {
     /// Before the memory, which goes slowly: others learn from their ends that this station is gone.
     links: Links,
     /// Takes pages where the page server hears them, if it listens.
-    courier: Option<Courier>,
+    datagrams: Option<DatagramTransport>,
     pub(super) peer: Peer<View>,
     /// Connections that are watched for room as well, by rank.
-    full: u64,
+    write_blocked: u64,
     spinner: Spinner,
     /// Whose connection the last look was at.
-    looked: usize,
+    last_polled: usize,
     /// When the protocol's time began.
     origin: Instant,
     /// When the service wakes by itself.
-    alarm: Time,
+    timer_deadline: Time,
     /// What a worker has just asked for, and nobody has prepared for.
-    pub(super) expected: Option<PageNumber>,
+    pub(super) pending_fault: Option<PageNumber>,
     /// A barrier has opened, which others may wait for, and they were not told.
-    has_opened: bool,
+    barrier_released: bool,
     failure: Option<TeamError>,
     /// Is told of it first.
     pub(super) on_failure: Option<fn(&TeamError)>,
     /// Where workers wait who stay when a station is lost, if they can.
-    bench: Option<Arc<Bench>>,
+    parked: Option<Arc<ParkedWorkers>>,
     /// They have not been sent away by the failure.
     is_suspended: bool,
-    roll: Roll,
-    pub(super) lines: Lines,
+    local_barrier: LocalBarrier,
+    pub(super) checkpoints: Checkpoints,
     pub(super) counts: Counts,
     pub(super) regions: RegionTable,
 }
 
 /// The workers of this station at a barrier.
 #[derive(Debug, Default)]
-struct Roll {
+struct LocalBarrier {
     arrived: usize,
     /// What each brings.
-    brings: Vec<u8>,
+    contributions: Vec<u8>,
 }
 
 /// The engine; workers, the handler of faults and the service share it.
 pub(super) struct Engine {
     monitor: Monitor<Core>,
     /// What all stations have in common, if they are on one host.
-    pub(super) common: OnceLock<CommonMemory>,
+    pub(super) host_memory: OnceLock<HostMemory>,
 }
 
 impl Engine {
     pub(super) fn new(
         peer: Peer<View>,
-        Ties {
+        EpochResources {
             links,
-            courier,
-            lines,
-        }: Ties,
+            datagrams,
+            checkpoints,
+        }: EpochResources,
         spin: Duration,
     ) -> std::io::Result<Self> {
-        let gate = Sockets::new(&links)?;
+        let poller = EpollPoller::new(&links)?;
         let core = Core {
             links,
-            courier,
+            datagrams,
             peer,
-            full: 0,
-            spinner: Spinner::new(spin, Instant::now()).resting_at_most(REST_MAX),
-            looked: 0,
+            write_blocked: 0,
+            spinner: Spinner::new(spin, Instant::now()).with_max_backoff(SPIN_BACKOFF_MAX),
+            last_polled: 0,
             origin: Instant::now(),
-            alarm: Time(u64::MAX),
-            expected: None,
-            has_opened: false,
+            timer_deadline: Time(u64::MAX),
+            pending_fault: None,
+            barrier_released: false,
             failure: None,
             on_failure: None,
-            bench: None,
+            parked: None,
             is_suspended: false,
-            roll: Roll::default(),
-            lines,
+            local_barrier: LocalBarrier::default(),
+            checkpoints,
             counts: Counts::default(),
             regions: RegionTable::default(),
         };
         // Both sides begin awake.
-        core.rouse();
+        core.mark_awake();
         Ok(Self {
-            monitor: Monitor::new(core, gate, spin),
-            common: OnceLock::new(),
+            monitor: Monitor::new(core, poller, spin),
+            host_memory: OnceLock::new(),
         })
     }
 
@@ -141,7 +141,7 @@ impl Engine {
         mut ready: impl FnMut(&mut Core) -> Result<Option<R>, TeamError>,
     ) -> Result<R, TeamError> {
         self.monitor.wait(|core| {
-            let outcome = core.ask(&mut ready);
+            let outcome = core.check_and_flush(&mut ready);
             if let Err(error) = &outcome {
                 core.fail(error.clone());
             }
@@ -150,7 +150,7 @@ impl Engine {
     }
 
     /// Has the protocol do something for which nobody waits.
-    pub(super) fn tell<R>(
+    pub(super) fn with_peer<R>(
         &self,
         act: impl FnOnce(&mut Peer<View>) -> Result<R, ProtocolError>,
     ) -> Result<R, TeamError> {
@@ -159,10 +159,14 @@ impl Engine {
     }
 
     /// A barrier of stations, without their workers; returns what each has brought, by rank, if anybody has.
-    pub(super) fn meet(&self, brings: Option<Vec<u8>>) -> Result<Brought, TeamError> {
-        let arrive = |core: &mut Core| Ok(core.peer.arrive(brings, Boundary::Within)?);
+    pub(super) fn station_barrier(
+        &self,
+        contribution: Option<Vec<u8>>,
+    ) -> Result<Contributions, TeamError> {
+        let arrive =
+            |core: &mut Core| Ok(core.peer.arrive(contribution, BarrierKind::WithinPhase)?);
         self.wait(at_barrier(arrive))?;
-        Ok(self.with(|core| core.peer.brought().clone()))
+        Ok(self.with(|core| core.peer.contributions().clone()))
     }
 
     /// What the service does: drives when something comes and nobody else does, until the end.
@@ -171,20 +175,20 @@ impl Engine {
     }
 
     /// Takes the baton for a moment.
-    pub(super) fn with<R>(&self, look: impl FnOnce(&mut Core) -> R) -> R {
-        self.monitor.with(look)
+    pub(super) fn with<R>(&self, action: impl FnOnce(&mut Core) -> R) -> R {
+        self.monitor.with(action)
     }
 
     /// Gives the team up, unless it has failed already.
-    pub(super) fn give_up(&self, why: TeamError) {
+    pub(super) fn abort(&self, reason: TeamError) {
         self.monitor.fail(|core| {
             if core.failure.is_none() {
-                core.peer.give_up();
+                core.peer.abort();
                 // Others find out by the end of the connection, if not by this.
                 let _ = core.flush();
-                core.fail(why);
+                core.fail(reason);
             }
-            core.send_workers_away();
+            core.abort_suspension();
         });
     }
 
@@ -193,22 +197,27 @@ impl Engine {
     pub(super) fn abandon(&self) {
         self.monitor.fail(|core| {
             core.fail(TeamError::WorkerFailed);
-            core.send_workers_away();
+            core.abort_suspension();
         });
     }
 
     /// The team cannot go on as it is, but another one can be formed.
-    pub(super) fn lose(&self, why: TeamError) {
-        self.monitor.fail(|core| core.fail(why));
+    pub(super) fn report_failure(&self, reason: TeamError) {
+        self.monitor.fail(|core| core.fail(reason));
     }
 
     /// The recovery line of this cut is in the heap as this commit, or nowhere. The page server had heard so many pages of this
     /// station's part before.
-    pub(super) fn end_line(&self, cut: Cut, number: Option<CommitNumber>, overheard: u64) {
+    pub(super) fn end_checkpoint(
+        &self,
+        barrier: CheckpointBarrier,
+        number: Option<CommitNumber>,
+        snooped: u64,
+    ) {
         // If the team cannot go on, nobody wants to know.
         let _ = self.wait(|core| {
-            core.lines.end(cut, number, overheard);
-            core.peer.forget_before(core.lines.epoch.line);
+            core.checkpoints.end(barrier, number, snooped);
+            core.peer.truncate_log(core.checkpoints.phases.committed);
             Ok(Some(()))
         });
     }
@@ -216,7 +225,7 @@ impl Engine {
     /// Sends a heartbeat to each of `ranks`, and returns the total bytes received from each.
     pub(super) fn send_heartbeats(&self, ranks: &[Rank]) -> Vec<(Rank, u64)> {
         self.with(|core| {
-            let beat = |rank: &Rank| {
+            let heartbeat = |rank: &Rank| {
                 let link = core.links[usize::from(rank.0)].as_mut()?;
                 // Queued data shows the peer as much as a heartbeat. An error shows in the next read.
                 if core.failure.is_none() && !link.is_sending() {
@@ -224,13 +233,13 @@ impl Engine {
                 }
                 Some((*rank, link.traffic().received))
             };
-            ranks.iter().filter_map(beat).collect()
+            ranks.iter().filter_map(heartbeat).collect()
         })
     }
 
     /// Ends the service.
-    pub(super) fn end(&self) {
-        self.monitor.end();
+    pub(super) fn shutdown(&self) {
+        self.monitor.shutdown();
     }
 }
 
@@ -245,84 +254,94 @@ pub(super) fn at_barrier(
             before = Some(core.peer.interval());
             arrive(core)?;
         }
-        let has_opened = Some(core.peer.interval()) > before;
-        let brought = core.peer.brought().iter().flatten().flatten();
-        Ok(has_opened.then(|| brought.copied().collect()))
+        let barrier_released = Some(core.peer.interval()) > before;
+        let contributions = core.peer.contributions().iter().flatten().flatten();
+        Ok(barrier_released.then(|| contributions.copied().collect()))
     }
 }
 
 impl Core {
     /// Takes the recovery line that the first rank has brought to the barrier before, if there is one;
     /// returns the phase that follows it.
-    pub(super) fn go_on_from_line(&mut self) -> Result<u64, TeamError> {
-        let brought = self.peer.brought().first().and_then(Option::as_ref);
-        let Some((formation, line)) = brought.and_then(|bytes| bytes.split_first_chunk()) else {
+    pub(super) fn resume_from_checkpoint(&mut self) -> Result<u64, TeamError> {
+        let contributions = self.peer.contributions().first().and_then(Option::as_ref);
+        let Some((epoch, checkpoint)) = contributions.and_then(|bytes| bytes.split_first_chunk())
+        else {
             return Ok(0);
         };
-        self.lines.begin_formation(u64::from_le_bytes(*formation));
-        let Some((number, state)) = line.split_first_chunk() else {
+        self.checkpoints.begin_epoch(u64::from_le_bytes(*epoch));
+        let Some((number, state)) = checkpoint.split_first_chunk() else {
             return Ok(0);
         };
         let number = CommitNumber(u64::from_le_bytes(*number));
-        let state = LineState::from_bytes(state).map_err(|_| TeamError::BadLine(number))?;
-        self.lines.go_on_from(number, state.phase);
-        self.peer.go_on_from(state.marks);
+        let state = TeamCheckpointState::from_bytes(state)
+            .map_err(|_| TeamError::IncompatibleCheckpoint(number))?;
+        self.checkpoints.resume_from(number, state.phase);
+        self.peer.restore(state.sync_state);
         Ok(state.phase)
     }
 
     /// The worker at this place, of so many at this station, comes to a barrier and brings some bytes. The barrier may be a cut if it
     /// leads to the `next` phase.
-    pub(super) fn call_roll(
+    pub(super) fn arrive_at_barrier(
         &mut self,
-        (place, crew): (usize, usize),
+        (local_index, local_count): (usize, usize),
         bytes: &[u8],
-        next: Option<u64>,
+        next_phase: Option<u64>,
     ) -> Result<(), TeamError> {
-        self.roll.arrived += 1;
+        self.local_barrier.arrived += 1;
         if !bytes.is_empty() {
-            self.roll.brings.resize(crew * bytes.len(), 0);
-            self.roll.brings[place * bytes.len()..][..bytes.len()].copy_from_slice(bytes);
+            self.local_barrier
+                .contributions
+                .resize(local_count * bytes.len(), 0);
+            self.local_barrier.contributions[local_index * bytes.len()..][..bytes.len()]
+                .copy_from_slice(bytes);
         }
-        if self.roll.arrived < crew {
+        if self.local_barrier.arrived < local_count {
             return Ok(());
         }
-        let Roll { brings, .. } = std::mem::take(&mut self.roll);
-        let brings = (!brings.is_empty()).then_some(brings);
-        let boundary = match next {
-            Some(phase) => self.lines.boundary(phase, self.peer.rank() == Rank(0)),
-            None => Boundary::Within,
+        let LocalBarrier { contributions, .. } = std::mem::take(&mut self.local_barrier);
+        let contributions = (!contributions.is_empty()).then_some(contributions);
+        let kind = match next_phase {
+            Some(phase) => self
+                .checkpoints
+                .barrier_kind(phase, self.peer.rank() == Rank(0)),
+            None => BarrierKind::WithinPhase,
         };
-        Ok(self.peer.arrive(brings, boundary)?)
+        Ok(self.peer.arrive(contributions, kind)?)
     }
 
     /// Whether all stations are on this host, and may share memory.
-    pub(super) fn is_near(&self) -> bool {
-        self.links.iter().flatten().all(Connection::shares_memory)
+    pub(super) fn all_peers_local(&self) -> bool {
+        self.links.iter().flatten().all(Connection::uses_shm)
     }
 
     /// Has the same memory as all others from now on.
-    pub(super) fn adopt(&mut self, common: &CommonMemory) -> Result<(), plurix_memory::Error> {
-        self.peer.view_mut().adopt(common)?;
-        self.peer.share_memory(Arc::new(common.clone()));
+    pub(super) fn adopt_host_memory(
+        &mut self,
+        memory: &HostMemory,
+    ) -> Result<(), plurix_memory::Error> {
+        self.peer.view_mut().attach(memory)?;
+        self.peer.share_host_memory(Arc::new(memory.clone()));
         Ok(())
     }
 
     /// Tells the protocol how late it is, if that matters.
     fn tick(&mut self) -> Result<(), TeamError> {
-        if self.peer.minds_time() {
+        if self.peer.needs_clock() {
             self.peer.tick(Time(ns(self.origin.elapsed())))?;
         }
         Ok(())
     }
 
     /// Whether the protocol has put something off until now.
-    fn is_due(&self) -> bool {
+    fn is_timeout_due(&self) -> bool {
         let due = self.peer.next_timeout().0;
         due < u64::MAX && due <= ns(self.origin.elapsed())
     }
 
     /// Asks whether a wait is over, unless the team has failed.
-    fn attempt<R>(
+    fn check_ready<R>(
         &mut self,
         ready: &mut impl FnMut(&mut Self) -> Result<Option<R>, TeamError>,
     ) -> Result<Option<R>, TeamError> {
@@ -330,30 +349,30 @@ impl Core {
             return Err(failure.clone());
         }
         self.tick()?;
-        let answer = ready(self)?;
+        let result = ready(self)?;
         self.check_memory()?;
-        Ok(answer)
+        Ok(result)
     }
 
     /// Asks whether a wait is over, and sends what that has led to.
-    fn ask<R>(
+    fn check_and_flush<R>(
         &mut self,
         ready: &mut impl FnMut(&mut Self) -> Result<Option<R>, TeamError>,
     ) -> Result<Option<R>, TeamError> {
-        let mut has_opened = false;
+        let mut barrier_released = false;
         loop {
-            let answer = self.attempt(ready);
-            let opens = self.flush()?;
-            if let Some(page) = self.expected.take() {
-                self.peer.view_mut().expect(page);
+            let result = self.check_ready(ready);
+            let released = self.flush()?;
+            if let Some(page) = self.pending_fault.take() {
+                self.peer.view_mut().warm_cache(page);
             }
-            let goes_on = matches!(answer, Ok(None));
-            if !opens || !goes_on {
+            let still_waiting = matches!(result, Ok(None));
+            if !released || !still_waiting {
                 // Who has an answer tells the others anyway.
-                self.has_opened = has_opened && goes_on;
-                return answer;
+                self.barrier_released = barrier_released && still_waiting;
+                return result;
             }
-            has_opened = true;
+            barrier_released = true;
         }
     }
 
@@ -376,13 +395,13 @@ impl Core {
             let Some(link) = &mut self.links[rank] else {
                 continue;
             };
-            let looked = link.look();
+            let polled = link.poll_input();
             self.handle(rank)?;
             let from = Rank(rank as u16);
-            match looked {
+            match polled {
                 Ok(_) => {}
                 Err(_) if self.peer.has_left(from) => self.links[rank] = None,
-                Err(source) => return Err(TeamError::lost(from, &source)),
+                Err(source) => return Err(TeamError::peer_failed(from, &source)),
             }
         }
         Ok(())
@@ -395,17 +414,17 @@ impl Core {
             return Ok(false);
         };
         let from = Rank(rank as u16);
-        let mut has_come = false;
-        let lost = |source: NetError| TeamError::lost(from, &source);
-        while let Some(message) = match &mut self.courier {
-            Some(courier) => courier.next(from, link)?,
+        let mut has_message = false;
+        let lost = |source: NetError| TeamError::peer_failed(from, &source);
+        while let Some(message) = match &mut self.datagrams {
+            Some(datagrams) => datagrams.receive(from, link)?,
             None => link.next::<ToPeer>().map_err(lost)?,
         } {
             self.peer.handle(from, message)?;
-            has_come = true;
+            has_message = true;
         }
         self.check_memory()?;
-        Ok(has_come)
+        Ok(has_message)
     }
 
     /// Sends what is due, as far as the connections take it; returns whether a barrier has opened by that.
@@ -414,75 +433,83 @@ impl Core {
         if self.failure.is_some() {
             return Ok(false);
         }
-        let mut has_opened = false;
+        let mut barrier_released = false;
         while let Some(command) = self.peer.poll() {
             match command {
-                Command::Tell(rank, mut message) => {
-                    self.count(&message);
+                Command::Send(rank, mut message) => {
+                    self.record_send(&message);
                     if let Some(link) = &mut self.links[usize::from(rank.0)] {
-                        if let Some(courier) = &mut self.courier {
-                            courier.pack(rank, link, &mut message)?;
+                        if let Some(datagrams) = &mut self.datagrams {
+                            datagrams.send_pages(rank, link, &mut message)?;
                         }
                         let sent = match message.can_wait() {
-                            true => link.send_quietly(&message),
+                            true => link.send_deferrable(&message),
                             false => link.send(&message),
                         };
-                        sent.map_err(|source| TeamError::lost(rank, &source))?;
+                        sent.map_err(|source| TeamError::peer_failed(rank, &source))?;
                     }
                 }
-                Command::Open => {
+                Command::OpenBarrier => {
                     self.peer.open_barrier()?;
-                    has_opened = true;
+                    barrier_released = true;
                 }
-                Command::Load(run) => self.lines.load(run),
-                Command::Cut { cut, pages, marks } => self.lines.begin(cut, pages, marks),
+                Command::Load(range) => self.checkpoints.load(range),
+                Command::Checkpoint {
+                    barrier,
+                    pages,
+                    sync_state,
+                } => self.checkpoints.begin(barrier, pages, sync_state),
             }
         }
         for (rank, link) in self.links.iter_mut().enumerate() {
             if let Some(link) = link.as_mut().filter(|link| link.is_sending()) {
                 link.flush()
-                    .map_err(|source| TeamError::lost(Rank(rank as u16), &source))?;
+                    .map_err(|source| TeamError::peer_failed(Rank(rank as u16), &source))?;
             }
         }
-        Ok(has_opened)
+        Ok(barrier_released)
     }
 
-    fn note(&mut self, outcome: Result<(), TeamError>) {
+    fn fail_on_error(&mut self, outcome: Result<(), TeamError>) {
         if let Err(error) = outcome {
             self.fail(error);
         }
     }
 }
 
-impl Drive for Core {
-    type Gate = Sockets;
+impl StateMachine for Core {
+    type Poller = EpollPoller;
     /// Until when.
-    type Patience = Instant;
+    type SpinBudget = Instant;
 
-    fn patience(&self) -> Instant {
-        self.spinner.until(Instant::now())
+    fn spin_budget(&self) -> Instant {
+        self.spinner.spin_deadline(Instant::now())
     }
 
-    fn is_patient(&mut self, until: &mut Instant) -> bool {
-        Instant::now() < *until && self.spinner.offer().is_some()
+    fn keep_spinning(&mut self, until: &mut Instant) -> bool {
+        Instant::now() < *until && self.spinner.yield_cpu().is_some()
     }
 
-    fn has_come(&mut self) -> bool {
-        if self.is_due() {
+    fn poll_input(&mut self) -> bool {
+        if self.is_timeout_due() {
             return true;
         }
-        let looks = self.spinner.looks();
-        for _ in 0..looks {
+        let rounds = self.spinner.polls_per_yield();
+        for _ in 0..rounds {
             for _ in 0..self.links.len() {
                 // Behind the last one, so that nobody who says much keeps others from being heard.
-                self.looked = (self.looked + 1) % self.links.len();
-                let Some(link) = &mut self.links[self.looked] else {
+                self.last_polled = (self.last_polled + 1) % self.links.len();
+                let Some(link) = &mut self.links[self.last_polled] else {
                     continue;
                 };
-                let glances = if link.shares_memory() { GLANCES } else { 1 };
+                let polls = if link.uses_shm() {
+                    SHM_POLLS_PER_SOCKET_POLL
+                } else {
+                    1
+                };
                 // What fails shows itself when it is pumped.
-                if (0..glances).any(|_| link.look().unwrap_or(true)) {
-                    self.spinner.found();
+                if (0..polls).any(|_| link.poll_input().unwrap_or(true)) {
+                    self.spinner.on_input();
                     return true;
                 }
             }
@@ -492,30 +519,30 @@ impl Drive for Core {
 
     /// What the last look has read. To look once more would cost a system call in which most often
     /// nothing is found.
-    fn pump(&mut self) {
-        let received = match self.handle(self.looked) {
+    fn process_input(&mut self) {
+        let received = match self.handle(self.last_polled) {
             // A part of a message, or the end of a connection.
             Ok(false) => self.receive(),
             handled => handled.map(drop),
         };
-        self.note(received);
+        self.fail_on_error(received);
     }
 
-    fn answer(&mut self) {
-        let answered = self.receive().and_then(|()| self.flush().map(drop));
-        self.note(answered);
+    fn process_io(&mut self) {
+        let result = self.receive().and_then(|()| self.flush().map(drop));
+        self.fail_on_error(result);
     }
 
-    fn attend(&mut self) {
+    fn on_wakeup(&mut self) {
         for link in self.links.iter_mut().flatten() {
             // A failure shows itself in the next read.
-            let _ = link.notice_end();
+            let _ = link.check_closed();
         }
-        self.answer();
+        self.process_io();
     }
 
-    fn take_news(&mut self) -> bool {
-        std::mem::take(&mut self.has_opened)
+    fn take_progress(&mut self) -> bool {
+        std::mem::take(&mut self.barrier_released)
     }
 
     fn has_failed(&self) -> bool {
@@ -523,38 +550,38 @@ impl Drive for Core {
     }
 
     /// Through shared memory nothing comes that could wake the service.
-    fn may_wake(&self) -> bool {
+    fn can_wake_poller(&self) -> bool {
         let mut links = self.links.iter().flatten();
-        !links.all(Connection::shares_memory)
+        !links.all(Connection::uses_shm)
     }
 
     /// Watches those connections for room that want some, and sets the alarm.
-    fn want(&mut self, gate: &Sockets) {
+    fn update_interest(&mut self, poller: &EpollPoller) {
         let due = self.peer.next_timeout();
-        if due != std::mem::replace(&mut self.alarm, due) {
+        if due != std::mem::replace(&mut self.timer_deadline, due) {
             let now = Time(ns(self.origin.elapsed()));
-            let span = (due.0 < u64::MAX).then(|| Duration::from_nanos(due.since(now).0));
-            gate.set_alarm(span);
+            let delay = (due.0 < u64::MAX).then(|| Duration::from_nanos(due.since(now).0));
+            poller.set_timer(delay);
         }
         for (rank, link) in self.links.iter().enumerate() {
             let Some(link) = link else { continue };
             let is_full = link.interest().contains(PollFlags::OUT);
-            if is_full != (self.full >> rank & 1 == 1) {
-                gate.want_room(Rank(rank as u16), link, is_full);
-                self.full ^= 1 << rank;
+            if is_full != (self.write_blocked >> rank & 1 == 1) {
+                poller.set_write_interest(Rank(rank as u16), link, is_full);
+                self.write_blocked ^= 1 << rank;
             }
         }
     }
 
-    fn doze(&self, is_awaited: bool) -> bool {
-        let doze = match is_awaited || self.peer.awaits_news() {
-            true => Connection::doze,
-            false => Connection::doze_deeply,
+    fn prepare_sleep(&self, has_waiters: bool) -> bool {
+        let prepare = match has_waiters || self.peer.has_deferred_work() {
+            true => Connection::prepare_sleep,
+            false => Connection::prepare_deep_sleep,
         };
-        self.links.iter().flatten().all(doze)
+        self.links.iter().flatten().all(prepare)
     }
 
-    fn rouse(&self) {
-        self.links.iter().flatten().for_each(Connection::rouse);
+    fn mark_awake(&self) {
+        self.links.iter().flatten().for_each(Connection::mark_awake);
     }
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use super::process::Process;
 use crate::error::{Error, ErrorKind, Result};
-use crate::team::{Program, Setup, TeamError, Turn, Worker};
+use crate::team::{Phase, Program, Setup, TeamError, Worker};
 
 /// A read that `main` asks worker 0 to perform.
 pub(super) type Request = Box<dyn FnOnce(&Worker<'_>) + Send>;
@@ -50,23 +50,23 @@ impl<P: Program + Debug + Send> Adapter<P> {
         let team = process.team_options().fingerprint_of(&self.program);
         // Only a transactional team gets as far as `finish`. Its regions are in the heap, and its
         // workers have nothing left to do, even if worker 0 must run its last phase again.
-        let ended = process.station().run_team_to(&team, self, |_, _| {
-            drop(self.hand_over());
+        let ended = process.station().run_team_and_finish(&team, self, |_, _| {
+            drop(self.send_result());
             loop {
                 std::thread::park();
             }
         });
         let error = process.check(ended).expect_err("the team never ends");
         match error.kind() {
-            ErrorKind::Team(why) if matches!(**why, TeamError::Changed(_)) => {
-                TeamError::InputDiffers.into()
+            ErrorKind::Team(reason) if matches!(**reason, TeamError::FingerprintMismatch(_)) => {
+                TeamError::InputMismatch.into()
             }
             _ => error,
         }
     }
 
     /// Sends the result to `main`, if this process has it. Returns the requests that `main` makes.
-    fn hand_over(&self) -> Receiver<Request> {
+    fn send_result(&self) -> Receiver<Request> {
         let (requests, received) = channel();
         let mut result = self.result.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((output, data)) = result.take() {
@@ -81,7 +81,7 @@ impl<P: Program + Debug + Send> Adapter<P> {
         let (slot, incarnation) = self.process.map_or((0, 0), Process::identity);
         let all = worker.gather([FINISHED, slot, incarnation])?;
         if all.iter().any(|[word, ..]| *word != FINISHED) {
-            return Err(TeamError::Disagreement.into());
+            return Err(TeamError::CollectiveMismatch.into());
         }
         if let Some(process) = self.process {
             // The second barrier keeps worker 0 from exiting before the others tolerate that.
@@ -96,7 +96,7 @@ impl<P: Program + Debug + Send> Adapter<P> {
             process.tolerate_failures();
         }
         if worker.index() == 0 {
-            self.hand_over().iter().for_each(|read| read(worker));
+            self.send_result().iter().for_each(|read| read(worker));
             while self.process.is_some() {
                 std::thread::park();
             }
@@ -117,13 +117,13 @@ impl<P: Program + Debug + Send> Program for Adapter<P> {
         }
     }
 
-    fn phase(&self, worker: &mut Worker<'_>, data: &P::Data, phase: u64) -> Result<Turn<()>> {
-        let mut turn = self.program.phase(worker, data, phase);
+    fn phase(&self, worker: &mut Worker<'_>, data: &P::Data, phase: u64) -> Result<Phase<()>> {
+        let mut outcome = self.program.phase(worker, data, phase);
         if let Some(process) = self.process {
-            turn = process.end_phase(worker.index(), phase, turn);
+            outcome = process.end_phase(worker.index(), phase, outcome);
         }
-        let Turn::Done(output) = turn? else {
-            return Ok(Turn::Next);
+        let Phase::Done(output) = outcome? else {
+            return Ok(Phase::Continue);
         };
         if worker.index() == 0 {
             *self.result.lock().unwrap_or_else(PoisonError::into_inner) = Some((output, *data));
@@ -131,6 +131,6 @@ impl<P: Program + Debug + Send> Program for Adapter<P> {
         if !self.process.is_some_and(Process::is_transactional) {
             self.finish(worker)?;
         }
-        Ok(Turn::Done(()))
+        Ok(Phase::Done(()))
     }
 }

@@ -100,7 +100,7 @@ impl Console {
             }
             ftruncate(file, 0).map_err(system)?;
             // In invalidate mode the commits would otherwise be lost with this process.
-            station.shared.driver().bring_changes_back();
+            station.shared.driver().write_back_all();
         }
         Ok(())
     }

@@ -21,9 +21,9 @@ use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 
-use plurix_wire::message::peer::TEAM_MAX;
+use plurix_wire::message::peer::TEAM_SIZE_MAX;
 
-use super::{Consistency, Program, Region, TeamError, Worker, job, run_by_threads};
+use super::{Consistency, Program, Region, TeamError, Worker, job, run_on_threads};
 use crate::error::{ErrorKind, Result};
 use crate::plain::Plain;
 use adapter::{Adapter, Request};
@@ -77,7 +77,7 @@ const WORKERS: &str = "PLURIX_WORKERS";
 /// regardless: before the call, in phases, and after the call.
 ///
 /// # Errors
-/// The error that a phase returned, in the process where it did. [`TeamError::InputDiffers`] if the
+/// The error that a phase returned, in the process where it did. [`TeamError::InputMismatch`] if the
 /// processes built different programs. [`TeamError::Launch`] for a second call in a job, or an
 /// invalid environment. Failures of processes, hosts and connections are not returned: they
 /// restart the process.
@@ -89,14 +89,14 @@ where
     P: Program + Debug + Send + 'static,
 {
     // Keeps the mark in the executable, where `plurix run` looks for it.
-    std::hint::black_box(&job::MARK);
+    std::hint::black_box(&job::MARKER);
     let process = Process::start()?;
     let program = Arc::new(program);
     let (finished, result) = channel();
     let adapter = Adapter::new(Arc::clone(&program), process, finished);
     let run = move || match process {
         Some(process) => Err(adapter.run_in(process)),
-        None => run_by_threads(thread_count()?, &adapter).map(drop),
+        None => run_on_threads(thread_count()?, &adapter).map(drop),
     };
     let thread = std::thread::Builder::new().name("plurix-launch".to_owned());
     let thread = thread.spawn(run).map_err(ErrorKind::system)?;
@@ -116,7 +116,7 @@ where
 fn thread_count() -> Result<u16> {
     let Some(text) = std::env::var_os(WORKERS) else {
         let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
-        return Ok(cpus.min(TEAM_MAX.into()) as u16);
+        return Ok(cpus.min(TEAM_SIZE_MAX.into()) as u16);
     };
     let count = text.to_str().and_then(|text| text.parse().ok());
     count.filter(|count| *count > 0).ok_or_else(|| {

@@ -2,9 +2,9 @@
 //!
 //! | event | reaction |
 //! |---|---|
-//! | a peer or the session is lost | exit with [`LOST`]; the station restarts the process |
-//! | this host cannot take part | exit with [`RETRY`]; the job fails if that recurs |
-//! | this host cannot reach another | exit with [`EXCLUDED`]; another host takes the slot |
+//! | a peer or the session is lost | exit with [`EXIT_RESTART`]; the station restarts the process |
+//! | this host cannot take part | exit with [`EXIT_RETRY`]; the job fails if that recurs |
+//! | this host cannot reach another | exit with [`EXIT_EXCLUDED`]; another host takes the slot |
 //! | the program returns an error or panics | pass it to `main`, whose exit code ends the job |
 //! | a peer is lost after the last phase | restart only if the result is still needed |
 //!
@@ -20,16 +20,18 @@ use std::time::{Duration, Instant};
 
 use plurix_net::{Address, Credentials, Secret};
 use plurix_protocol::team::Error as ProtocolError;
-use plurix_wire::message::peer::TEAM_MAX;
+use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use rustix::process::{Signal, getppid, set_parent_process_death_signal};
 
 use super::console::Console;
-use crate::error::{Error, ErrorKind, Result, SessionRefusal, is_of_station};
+use crate::error::{Error, ErrorKind, Result, SessionRejection, is_station_error};
 use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::session::Options;
 use crate::station::Station;
-use crate::team::job::{EXCLUDED, LOST, RETRY, Session, Settings, State, environment};
+use crate::team::job::{
+    EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY, Session, Settings, State, environment,
+};
 use crate::team::{Consistency, TeamError, TeamOptions};
 
 /// Worker processes use station numbers from here on, one for each job and slot.
@@ -41,7 +43,7 @@ const TEAM_TIMEOUT: Duration = Duration::from_secs(600);
 /// Upper bound of the interval at which a waiting process checks its condition again.
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 /// The writer of the output that all processes produce alike: before the call, and in setup.
-const STARTUP: usize = TEAM_MAX as usize;
+const STARTUP: usize = TEAM_SIZE_MAX as usize;
 
 /// Why the team has failed. Its memory is invalid from then on.
 static FAILURE: OnceLock<TeamError> = OnceLock::new();
@@ -83,8 +85,8 @@ impl Environment {
         Ok(Self {
             address: var(environment::JOIN)?.parse()?,
             credentials,
-            job: var(environment::PROGRAM)?.parse()?,
-            slot: var(environment::SEAT)?.parse()?,
+            job: var(environment::JOB)?.parse()?,
+            slot: var(environment::SLOT)?.parse()?,
             parent: var(environment::PARENT)?.parse()?,
             settings: var(environment::TEAM)?.parse()?,
         })
@@ -103,7 +105,7 @@ impl Environment {
             let joined = Station::join(&self.address, options.clone());
             let is_taken = matches!(
                 joined.as_ref().map_err(Error::kind),
-                Err(ErrorKind::Refused(SessionRefusal::StationTaken(_)))
+                Err(ErrorKind::Refused(SessionRejection::StationTaken(_)))
             );
             if !is_taken || start.elapsed() > JOIN_TIMEOUT {
                 return joined;
@@ -117,40 +119,40 @@ impl Process {
     /// Joins the job that this process was started for. Returns `None` if it was started directly.
     pub(super) fn start() -> Result<Option<&'static Self>> {
         static PROCESS: OnceLock<Process> = OnceLock::new();
-        let refused = |why: &str| Err(TeamError::Launch(why.to_owned()).into());
+        let refused = |reason: &str| Err(TeamError::Launch(reason.to_owned()).into());
         if var_os(environment::TEAM).is_none() {
             return Ok(None);
         }
         if PROCESS.get().is_some() {
             return refused("a job can call launch only once; combine the programs into one");
         }
-        let found = match Environment::read() {
-            Ok(found) => found,
+        let config = match Environment::read() {
+            Ok(config) => config,
             Err(error) => return refused(&format!("invalid PLURIX_* environment: {error}")),
         };
         set_parent_process_death_signal(Some(Signal::KILL)).map_err(ErrorKind::system)?;
-        if getppid().map(|parent| parent.as_raw_nonzero().get()) != Some(found.parent) {
+        if getppid().map(|parent| parent.as_raw_nonzero().get()) != Some(config.parent) {
             return refused("this process was not started by the station that runs its job");
         }
         // The kernel named the process after the file descriptor that the station executed.
         let name = std::env::args_os().next().unwrap_or_default();
         let name = Path::new(&name).file_name().unwrap_or_default();
         let _ = std::fs::write("/proc/self/comm", name.as_encoded_bytes());
-        let process = restart_on_failure(Self::join(found))?;
+        let process = restart_on_failure(Self::join(config))?;
         Ok(Some(PROCESS.get_or_init(|| process)))
     }
 
-    fn join(found: Environment) -> Result<Self> {
-        let (job, slot) = (found.job, found.slot);
+    fn join(config: Environment) -> Result<Self> {
+        let (job, slot) = (config.job, config.slot);
         let number = FIRST_STATION + (job as u32 % (1 << 23)) * 64 + slot as u32;
-        let (mut station, mut side) = (found.join(Some(number))?, found.join(None)?);
+        let (mut station, mut side) = (config.join(Some(number))?, config.join(None)?);
         let session = Session {
             pid: std::process::id().into(),
             incarnation: station.incarnation().0,
         };
         station.latest()?;
         if !station.transaction(|tx| State::set_session(tx, job, slot, session))? {
-            restart(LOST, "the job has ended");
+            restart(EXIT_RESTART, "the job has ended");
         }
         let console = Console::new(job, station.incarnation())?;
         side.latest()?;
@@ -159,7 +161,7 @@ impl Process {
             job,
             slot,
             incarnation: session.incarnation,
-            settings: found.settings,
+            settings: config.settings,
             console,
             station: Mutex::new(station),
             side: Mutex::new(side),
@@ -171,10 +173,10 @@ impl Process {
         TeamOptions {
             stations: settings.stations,
             consistency: settings.consistency,
-            common_memory: settings.common_memory,
-            lines: settings.checkpoints,
+            share_host_memory: settings.share_host_memory,
+            checkpoints: settings.checkpoints,
             progress: Some(settings.progress),
-            patience: TEAM_TIMEOUT,
+            join_timeout: TEAM_TIMEOUT,
             on_failure: Some(on_team_failure),
             // The launcher announces a resume.
             announce_resume: false,
@@ -206,8 +208,11 @@ impl Process {
     pub(super) fn check<T>(&self, result: Result<T>) -> Result<T> {
         let has_finished = TOLERATES_FAILURES.load(Ordering::SeqCst);
         match FAILURE.get() {
-            Some(why) if result.is_ok() || has_finished || restart_code(why).is_some() => {
-                restart(restart_code(why).unwrap_or(LOST), &why.to_string())
+            Some(reason) if result.is_ok() || has_finished || restart_code(reason).is_some() => {
+                restart(
+                    restart_code(reason).unwrap_or(EXIT_RESTART),
+                    &reason.to_string(),
+                )
             }
             _ => restart_on_failure(result),
         }
@@ -235,7 +240,7 @@ impl Process {
         let mut station = self.side();
         station.latest()?;
         let mut values = Vec::with_capacity(count);
-        for part in station.read_in_parts(Ptr::<[T]>::slice_at(offset, count as u64)) {
+        for part in station.read_chunks(Ptr::<[T]>::slice_at(offset, count as u64)) {
             values.extend(part?);
         }
         Ok(values)
@@ -254,54 +259,61 @@ impl Process {
             let session = station.transaction(|tx| State::session(tx, self.job, slot));
             match session {
                 Ok(Some(session)) if session.incarnation == incarnation => {}
-                Ok(_) => restart(LOST, "the process that had the result was lost"),
-                Err(error) => restart(LOST, &error.to_string()),
+                Ok(_) => restart(EXIT_RESTART, "the process that had the result was lost"),
+                Err(error) => restart(EXIT_RESTART, &error.to_string()),
             }
             std::thread::sleep(POLL_PERIOD);
             if let Err(error) = station.latest() {
-                restart(LOST, &error.to_string());
+                restart(EXIT_RESTART, &error.to_string());
             }
         }
     }
 }
 
 /// Called by the team's engine before it opens the memory of a failed team to the worker.
-fn on_team_failure(why: &TeamError) {
-    FAILURE.get_or_init(|| why.clone());
-    if let Some(code) = restart_code(why)
+fn on_team_failure(reason: &TeamError) {
+    FAILURE.get_or_init(|| reason.clone());
+    if let Some(code) = restart_code(reason)
         && !TOLERATES_FAILURES.load(Ordering::SeqCst)
     {
-        restart(code, &why.to_string());
+        restart(code, &reason.to_string());
     }
 }
 
-/// The exit code that asks for a restart after `why`, or `None` if the program is at fault.
-fn restart_code(why: &TeamError) -> Option<i32> {
+/// The exit code that asks for a restart after `reason`, or `None` if the program is at fault.
+fn restart_code(reason: &TeamError) -> Option<i32> {
     use TeamError::{
-        Absent, BadLine, Connect, Full, LineForgotten, Listen, LongAddress, Memory, OutOfReach,
-        Over, Protocol, Reservation,
+        AddressTooLong, CheckpointExpired, Connect, Finished, Full, IncompatibleCheckpoint,
+        JoinTimeout, Listen, Memory, Protocol, Reservation, UnreachableAddress,
     };
-    match why {
-        Reservation(_) | Memory(_) | Listen(_) | OutOfReach(_) | LongAddress(_) | Absent(_)
-        | BadLine(_) | LineForgotten(_) => Some(RETRY),
-        TeamError::RestartLimit { .. } => Some(RETRY),
-        TeamError::Excluded { .. } => Some(EXCLUDED),
+    match reason {
+        Reservation(_)
+        | Memory(_)
+        | Listen(_)
+        | UnreachableAddress(_)
+        | AddressTooLong(_)
+        | JoinTimeout(_)
+        | IncompatibleCheckpoint(_)
+        | CheckpointExpired(_) => Some(EXIT_RETRY),
+        TeamError::RestartLimit { .. } => Some(EXIT_RETRY),
+        TeamError::Excluded { .. } => Some(EXIT_EXCLUDED),
         // The peer that gave up reports the cause, and ends the job.
-        Protocol(ProtocolError::GivenUp(_)) | Connect(_) | Full(_) | Over => Some(LOST),
-        _ => (why.is_loss() || is_of_station(&why.clone().into())).then_some(LOST),
+        Protocol(ProtocolError::Aborted(_)) | Connect(_) | Full(_) | Finished => Some(EXIT_RESTART),
+        _ => (reason.is_recoverable() || is_station_error(&reason.clone().into()))
+            .then_some(EXIT_RESTART),
     }
 }
 
 fn restart_on_failure<T>(result: Result<T>) -> Result<T> {
     let Err(error) = &result else { return result };
     let code = match error.kind() {
-        ErrorKind::Team(why) => restart_code(why),
+        ErrorKind::Team(reason) => restart_code(reason),
         ErrorKind::Reservation { .. }
         | ErrorKind::System(_)
         | ErrorKind::LogFull
         | ErrorKind::Connect(_)
-        | ErrorKind::Gone { .. } => Some(RETRY),
-        kind => is_of_station(kind).then_some(LOST),
+        | ErrorKind::ServerUnreachable { .. } => Some(EXIT_RETRY),
+        kind => is_station_error(kind).then_some(EXIT_RESTART),
     };
     match code {
         Some(code) => restart(code, &error.to_string()),

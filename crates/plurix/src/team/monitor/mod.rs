@@ -33,52 +33,52 @@ use std::{
 /// A worker that sleeps looks again after so long, whatever happens: for the end of the process behind a
 /// connection is noticed by the service, and nothing else wakes it if that has ended. In a model no time
 /// passes: there a wake-up that is lost is a deadlock.
-const NAP: Duration = Duration::from_millis(100);
+const SLEEP_TIMEOUT: Duration = Duration::from_millis(100);
 /// Looks of a worker that another one drives for, before it offers the processor to others.
 #[cfg(not(loom))]
-const WATCH_LOOKS: u32 = 64;
+const SPINS_PER_YIELD: u32 = 64;
 /// Looks for the baton before sleeping on it: some microseconds.
 #[cfg(not(loom))]
-const TAKE_LOOKS: u32 = 100;
+const LOCK_SPINS: u32 = 100;
 #[cfg(loom)]
-const TAKE_LOOKS: u32 = 1;
+const LOCK_SPINS: u32 = 1;
 
 /// What is driven: a state machine and its connections.
-pub(super) trait Drive {
+pub(super) trait StateMachine {
     /// What wakes the service when something comes.
-    type Gate: Gate;
+    type Poller: Poller;
     /// For how long to look before sleeping.
-    type Patience;
+    type SpinBudget;
 
     /// That of a wait which begins now.
-    fn patience(&self) -> Self::Patience;
+    fn spin_budget(&self) -> Self::SpinBudget;
     /// Nothing has come: whether to go on looking. Offers the processor to others.
-    fn is_patient(&mut self, patience: &mut Self::Patience) -> bool;
+    fn keep_spinning(&mut self, budget: &mut Self::SpinBudget) -> bool;
     /// Looks some times whether anything has come.
-    fn has_come(&mut self) -> bool;
+    fn poll_input(&mut self) -> bool;
     /// Takes what the last look has found, and maybe more.
-    fn pump(&mut self);
+    fn process_input(&mut self);
     /// Takes what has come and sends what is due.
-    fn answer(&mut self);
+    fn process_io(&mut self);
     /// Takes what the gate has been woken by, besides, and returns.
-    fn attend(&mut self);
+    fn on_wakeup(&mut self);
     /// Whether a look of one who waits has brought about what others may wait for; asked once.
-    fn take_news(&mut self) -> bool;
+    fn take_progress(&mut self) -> bool;
     /// Whether it cannot go on: then nothing that comes is of interest.
     fn has_failed(&self) -> bool;
     /// Whether something may come to the gate although nobody dozes.
-    fn may_wake(&self) -> bool;
+    fn can_wake_poller(&self) -> bool;
     /// Has the gate wait for what is wanted.
-    fn want(&mut self, gate: &Self::Gate);
-    /// Says that nobody looks from here on; returns whether nothing has come meanwhile. If nothing `is_awaited`, what can
+    fn update_interest(&mut self, poller: &Self::Poller);
+    /// Says that nobody looks from here on; returns whether nothing has come meanwhile. If nothing `has_waiters`, what can
     /// wait need wake nobody.
-    fn doze(&self, is_awaited: bool) -> bool;
+    fn prepare_sleep(&self, has_waiters: bool) -> bool;
     /// Says that somebody looks.
-    fn rouse(&self);
+    fn mark_awake(&self);
 }
 
 /// Where the service sleeps.
-pub(super) trait Gate {
+pub(super) trait Poller {
     /// Lets what comes, or is there, wake the service once.
     fn arm(&self);
     /// Lets it sleep, whatever comes.
@@ -87,263 +87,263 @@ pub(super) trait Gate {
     /// comes disarms the gate.
     fn sleep(&self) -> bool;
     /// Wakes whoever sleeps here, and will.
-    fn ring(&self);
+    fn wake(&self);
 }
 
 /// A lock around what is driven, and all that those who want it tell each other.
-pub(super) struct Monitor<D: Drive> {
+pub(super) struct Monitor<D: StateMachine> {
     shared: Mutex<Shared<D>>,
     /// Somebody has driven.
-    has_driven: Condvar,
+    progressed: Condvar,
     /// Who wants the baton now.
-    wanting: AtomicUsize,
+    contenders: AtomicUsize,
     /// Counts what workers may have waited for.
     progress: AtomicU64,
     /// How long to watch another one before sleeping.
     spin: Duration,
-    gate: D::Gate,
-    is_over: AtomicBool,
+    poller: D::Poller,
+    is_shut_down: AtomicBool,
 }
 
 /// What whoever has the baton has.
 pub(super) struct Shared<D> {
-    driven: D,
+    machine: D,
     /// Workers that sleep until somebody has driven.
     sleepers: usize,
     /// A worker drives while it waits, and holds the baton most of the time.
-    is_driven: bool,
+    has_driver: bool,
     /// The gate is armed, or the service has been woken and is about to take the baton.
-    is_open: bool,
+    is_armed: bool,
 }
 
-type Held<'a, D> = MutexGuard<'a, Shared<D>>;
+type Guard<'a, D> = MutexGuard<'a, Shared<D>>;
 
-impl<D: Drive> Monitor<D> {
+impl<D: StateMachine> Monitor<D> {
     /// The gate is armed.
-    pub(super) fn new(driven: D, gate: D::Gate, spin: Duration) -> Self {
+    pub(super) fn new(machine: D, poller: D::Poller, spin: Duration) -> Self {
         Self {
             shared: Mutex::new(Shared {
-                driven,
+                machine,
                 sleepers: 0,
-                is_driven: false,
-                is_open: true,
+                has_driver: false,
+                is_armed: true,
             }),
-            has_driven: Condvar::new(),
-            wanting: AtomicUsize::new(0),
+            progressed: Condvar::new(),
+            contenders: AtomicUsize::new(0),
             progress: AtomicU64::new(0),
             spin,
-            gate,
-            is_over: AtomicBool::new(false),
+            poller,
+            is_shut_down: AtomicBool::new(false),
         }
     }
 
     /// Drives until `ready` returns something, or lets another worker drive who waits as well.
     pub(super) fn wait<R>(&self, mut ready: impl FnMut(&mut D) -> Option<R>) -> R {
-        let mut held = self.take();
-        let mut patience = held.driven.patience();
-        let (mut drives, mut has_slept) = (false, false);
+        let mut guard = self.take();
+        let mut budget = guard.machine.spin_budget();
+        let (mut is_driver, mut has_slept) = (false, false);
         loop {
-            if let Some(answer) = ready(&mut held.driven) {
-                held.is_driven &= !drives;
-                self.announce(&held);
-                self.put(held);
-                return answer;
+            if let Some(result) = ready(&mut guard.machine) {
+                guard.has_driver &= !is_driver;
+                self.notify_workers(&guard);
+                self.release(guard);
+                return result;
             }
-            if held.driven.take_news() {
-                self.announce(&held);
+            if guard.machine.take_progress() {
+                self.notify_workers(&guard);
             }
-            if held.is_driven && !drives {
-                held = self.watch(held);
+            if guard.has_driver && !is_driver {
+                guard = self.await_driver(guard);
                 continue;
             }
-            if !drives {
-                (drives, held.is_driven) = (true, true);
-                self.shut(&mut held);
+            if !is_driver {
+                (is_driver, guard.has_driver) = (true, true);
+                self.disarm_poller(&mut guard);
             }
-            if held.driven.has_come() {
-                held.driven.pump();
-                self.announce(&held);
+            if guard.machine.poll_input() {
+                guard.machine.process_input();
+                self.notify_workers(&guard);
                 // Where something has come, more may follow.
-                patience = held.driven.patience();
-            } else if self.wanting.load(Ordering::Relaxed) > 0 {
-                held = self.lend(held);
-            } else if !held.driven.is_patient(&mut patience) {
-                (drives, held.is_driven) = (false, false);
+                budget = guard.machine.spin_budget();
+            } else if self.contenders.load(Ordering::Relaxed) > 0 {
+                guard = self.yield_lock(guard);
+            } else if !guard.machine.keep_spinning(&mut budget) {
+                (is_driver, guard.has_driver) = (false, false);
                 if has_slept {
                     // Only those who watch: two that wake each other before they sleep never sleep.
                     self.progress.fetch_add(1, Ordering::Release);
                 } else {
-                    self.announce(&held);
+                    self.notify_workers(&guard);
                 }
                 has_slept = true;
-                held = self.sleep(held);
-                patience = held.driven.patience();
+                guard = self.sleep(guard);
+                budget = guard.machine.spin_budget();
             }
         }
     }
 
     /// What the service does: sleeps at the gate, and drives when something comes, until the end.
     pub(super) fn serve(&self) {
-        while !self.is_over.load(Ordering::Acquire) {
-            if !self.gate.sleep() {
+        while !self.is_shut_down.load(Ordering::Acquire) {
+            if !self.poller.sleep() {
                 return;
             }
             // Whoever has the baton may be about to sleep, and take the gate for open. So it is waited for:
             // who drives gives it away when it is wanted.
-            self.attend(self.take());
+            self.on_wakeup(self.take());
         }
     }
 
-    fn attend(&self, mut held: Held<'_, D>) {
-        held.is_open = false;
-        held.driven.attend();
-        self.announce(&held);
-        self.put(held);
+    fn on_wakeup(&self, mut guard: Guard<'_, D>) {
+        guard.is_armed = false;
+        guard.machine.on_wakeup();
+        self.notify_workers(&guard);
+        self.release(guard);
     }
 
     /// Takes the baton for a moment.
-    pub(super) fn with<R>(&self, look: impl FnOnce(&mut D) -> R) -> R {
-        let mut held = self.take();
-        let answer = look(&mut held.driven);
-        self.put(held);
-        answer
+    pub(super) fn with<R>(&self, action: impl FnOnce(&mut D) -> R) -> R {
+        let mut guard = self.take();
+        let result = action(&mut guard.machine);
+        self.release(guard);
+        result
     }
 
     /// Has what is driven fail, if it has not failed already: then nobody waits any more.
     pub(super) fn fail(&self, fail: impl FnOnce(&mut D)) {
-        let mut held = self.take();
-        fail(&mut held.driven);
-        debug_assert!(held.driven.has_failed(), "nobody would wake the service");
-        self.announce(&held);
+        let mut guard = self.take();
+        fail(&mut guard.machine);
+        debug_assert!(guard.machine.has_failed(), "nobody would wake the service");
+        self.notify_workers(&guard);
     }
 
     /// Where the service sleeps.
-    pub(super) fn gate(&self) -> &D::Gate {
-        &self.gate
+    pub(super) fn poller(&self) -> &D::Poller {
+        &self.poller
     }
 
     /// Ends the service.
-    pub(super) fn end(&self) {
-        self.is_over.store(true, Ordering::Release);
-        self.gate.ring();
+    pub(super) fn shutdown(&self) {
+        self.is_shut_down.store(true, Ordering::Release);
+        self.poller.wake();
     }
 
     /// Tells other workers that what they wait for may be there, or that nobody drives any more.
-    fn announce(&self, held: &Shared<D>) {
+    fn notify_workers(&self, guard: &Shared<D>) {
         self.progress.fetch_add(1, Ordering::Release);
-        if held.sleepers > 0 {
-            self.has_driven.notify_all();
+        if guard.sleepers > 0 {
+            self.progressed.notify_all();
         }
     }
 
     /// Lets those have the baton for a moment who want it, while this worker drives.
-    fn lend<'a>(&'a self, held: Held<'a, D>) -> Held<'a, D> {
-        drop(held);
+    fn yield_lock<'a>(&'a self, guard: Guard<'a, D>) -> Guard<'a, D> {
+        drop(guard);
         // Were it taken again at once, who sleeps on it would hardly ever get it.
-        while self.wanting.load(Ordering::Relaxed) > 0 {
+        while self.contenders.load(Ordering::Relaxed) > 0 {
             thread::yield_now();
         }
         self.take()
     }
 
     /// Waits until the worker that drives has come upon something.
-    fn watch<'a>(&'a self, held: Held<'a, D>) -> Held<'a, D> {
+    fn await_driver<'a>(&'a self, guard: Guard<'a, D>) -> Guard<'a, D> {
         let seen = self.progress.load(Ordering::Acquire);
-        drop(held);
+        drop(guard);
         let is_new = || self.progress.load(Ordering::Acquire) != seen;
-        look_for(self.spin, is_new);
-        let held = self.take();
-        if is_new() { held } else { self.sleep(held) }
+        spin_until(self.spin, is_new);
+        let guard = self.take();
+        if is_new() { guard } else { self.sleep(guard) }
     }
 
     /// Takes the baton.
-    fn take(&self) -> Held<'_, D> {
-        if let Ok(held) = self.shared.try_lock() {
-            held.driven.rouse();
-            return held;
+    fn take(&self) -> Guard<'_, D> {
+        if let Ok(guard) = self.shared.try_lock() {
+            guard.machine.mark_awake();
+            return guard;
         }
-        self.wanting.fetch_add(1, Ordering::Relaxed);
+        self.contenders.fetch_add(1, Ordering::Relaxed);
         // Whoever drives gives it away when it sees that: that is sooner than a wake-up.
-        let quick = (0..TAKE_LOOKS).find_map(|_| {
+        let quick = (0..LOCK_SPINS).find_map(|_| {
             std::hint::spin_loop();
             self.shared.try_lock().ok()
         });
-        let held = match quick {
-            Some(held) => held,
+        let guard = match quick {
+            Some(guard) => guard,
             None => self.shared.lock().unwrap_or_else(PoisonError::into_inner),
         };
-        self.wanting.fetch_sub(1, Ordering::Relaxed);
-        held.driven.rouse();
-        held
+        self.contenders.fetch_sub(1, Ordering::Relaxed);
+        guard.machine.mark_awake();
+        guard
     }
 
     /// Puts the baton down, and sees to it that the service wakes when something comes.
-    fn put(&self, mut held: Held<'_, D>) {
-        if held.is_driven {
+    fn release(&self, mut guard: Guard<'_, D>) {
+        if guard.has_driver {
             return;
         }
-        while !held.driven.doze(held.sleepers > 0) {
-            self.answer(&mut held);
-            if held.driven.has_failed() {
+        while !guard.machine.prepare_sleep(guard.sleepers > 0) {
+            self.process_io(&mut guard);
+            if guard.machine.has_failed() {
                 break;
             }
         }
-        self.open(&mut held);
+        self.arm_poller(&mut guard);
     }
 
     /// Takes what has come before one could doze, which others may sleep for.
-    fn answer(&self, held: &mut Shared<D>) {
-        held.driven.rouse();
-        held.driven.answer();
-        self.announce(held);
+    fn process_io(&self, guard: &mut Shared<D>) {
+        guard.machine.mark_awake();
+        guard.machine.process_io();
+        self.notify_workers(guard);
     }
 
     /// Lets the service be woken.
-    fn open(&self, held: &mut Shared<D>) {
-        if held.driven.has_failed() {
+    fn arm_poller(&self, guard: &mut Shared<D>) {
+        if guard.machine.has_failed() {
             return;
         }
-        held.driven.want(&self.gate);
-        if !std::mem::replace(&mut held.is_open, true) {
-            self.gate.arm();
+        guard.machine.update_interest(&self.poller);
+        if !std::mem::replace(&mut guard.is_armed, true) {
+            self.poller.arm();
         }
     }
 
     /// Lets the service sleep, while somebody waits for an answer, if it could be woken.
-    fn shut(&self, held: &mut Shared<D>) {
-        if held.driven.may_wake() && std::mem::take(&mut held.is_open) {
-            self.gate.disarm();
+    fn disarm_poller(&self, guard: &mut Shared<D>) {
+        if guard.machine.can_wake_poller() && std::mem::take(&mut guard.is_armed) {
+            self.poller.disarm();
         }
     }
 
     /// Sleeps until somebody has driven.
-    fn sleep<'a>(&'a self, mut held: Held<'a, D>) -> Held<'a, D> {
-        if !held.is_driven && !held.driven.doze(true) {
-            self.answer(&mut held);
-            return held;
+    fn sleep<'a>(&'a self, mut guard: Guard<'a, D>) -> Guard<'a, D> {
+        if !guard.has_driver && !guard.machine.prepare_sleep(true) {
+            self.process_io(&mut guard);
+            return guard;
         }
-        if !held.is_driven {
-            self.open(&mut held);
+        if !guard.has_driver {
+            self.arm_poller(&mut guard);
         }
-        held.sleepers += 1;
-        let woken = self.has_driven.wait_timeout(held, NAP);
-        let (mut held, _) = woken.unwrap_or_else(PoisonError::into_inner);
-        held.sleepers -= 1;
-        held.driven.rouse();
-        held
+        guard.sleepers += 1;
+        let woken = self.progressed.wait_timeout(guard, SLEEP_TIMEOUT);
+        let (mut guard, _) = woken.unwrap_or_else(PoisonError::into_inner);
+        guard.sleepers -= 1;
+        guard.machine.mark_awake();
+        guard
     }
 }
 
-/// Looks for as long as `spin` whether something `is_so`.
+/// Looks for as long as `spin` whether something `condition`.
 #[cfg(not(loom))]
-fn look_for(spin: Duration, is_so: impl Fn() -> bool) {
-    let begin = std::time::Instant::now();
-    while begin.elapsed() < spin {
-        let looks = |_| {
+fn spin_until(spin: Duration, condition: impl Fn() -> bool) {
+    let start = std::time::Instant::now();
+    while start.elapsed() < spin {
+        let poll = |_| {
             std::hint::spin_loop();
-            is_so()
+            condition()
         };
-        if (0..WATCH_LOOKS).any(looks) {
+        if (0..SPINS_PER_YIELD).any(poll) {
             return;
         }
         thread::yield_now();
@@ -352,4 +352,4 @@ fn look_for(spin: Duration, is_so: impl Fn() -> bool) {
 
 /// In a model no time passes: the look that follows is the only one.
 #[cfg(loom)]
-fn look_for(_spin: Duration, _is_so: impl Fn() -> bool) {}
+fn spin_until(_spin: Duration, _condition: impl Fn() -> bool) {}

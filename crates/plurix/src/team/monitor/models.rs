@@ -9,30 +9,30 @@ use std::sync::Arc;
 
 use loom::sync::{Condvar, Mutex};
 use loom::thread;
-use plurix_memory::exploration::{explore_within, objection};
+use plurix_memory::model_check::{explore_bounded, failure_message};
 
 use super::*;
-use Message::{Asked, Told};
+use Message::{Request, Response};
 
 /// What a peer may say.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Message {
     /// What a worker waits for.
-    Told,
+    Response,
     /// What is to be answered.
-    Asked,
+    Request,
 }
 
 /// How the two sides speak.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Way {
+enum Transport {
     Socket,
     SharedMemory,
 }
 
 /// The kernel of both sides, and the memory that they may share.
-struct World {
-    way: Way,
+struct MockKernel {
+    transport: Transport,
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -43,19 +43,19 @@ struct State {
     sent: Vec<Message>,
     answers: u32,
     /// This side has said in the shared memory that it sleeps,
-    is_dozing: bool,
+    is_sleeping: bool,
     /// and that what can wait need not wake it.
     is_deep: bool,
     /// The socket has been written to, to wake this side.
     is_signalled: bool,
     is_armed: bool,
-    is_rung: bool,
+    is_woken: bool,
 }
 
-impl World {
-    fn new(way: Way) -> Arc<Self> {
+impl MockKernel {
+    fn new(transport: Transport) -> Arc<Self> {
         Arc::new(Self {
-            way,
+            transport,
             state: Mutex::new(State {
                 is_armed: true,
                 ..State::default()
@@ -69,17 +69,17 @@ impl World {
     }
 
     /// What the peer does.
-    fn say(&self, message: Message) {
+    fn send(&self, message: Message) {
         self.with(|state| {
             state.sent.push(message);
-            let wakes = message == Asked || !state.is_deep;
-            state.is_signalled |= wakes && std::mem::take(&mut state.is_dozing);
+            let wakes = message == Request || !state.is_deep;
+            state.is_signalled |= wakes && std::mem::take(&mut state.is_sleeping);
             self.changed.notify_all();
         });
     }
 
     /// What the peer does who has asked.
-    fn await_answer(&self) {
+    fn await_response(&self) {
         let mut state = self.state.lock().unwrap();
         while state.answers == 0 {
             state = self.changed.wait(state).unwrap();
@@ -87,14 +87,14 @@ impl World {
     }
 
     fn is_readable(&self, state: &State) -> bool {
-        match self.way {
-            Way::Socket => !state.sent.is_empty(),
-            Way::SharedMemory => state.is_signalled,
+        match self.transport {
+            Transport::Socket => !state.sent.is_empty(),
+            Transport::SharedMemory => state.is_signalled,
         }
     }
 }
 
-impl Gate for Arc<World> {
+impl Poller for Arc<MockKernel> {
     fn arm(&self) {
         self.with(|state| {
             state.is_armed = true;
@@ -108,7 +108,7 @@ impl Gate for Arc<World> {
 
     fn sleep(&self) -> bool {
         let mut state = self.state.lock().unwrap();
-        while !(state.is_rung || state.is_armed && self.is_readable(&state)) {
+        while !(state.is_woken || state.is_armed && self.is_readable(&state)) {
             state = self.changed.wait(state).unwrap();
         }
         if self.is_readable(&state) {
@@ -117,86 +117,86 @@ impl Gate for Arc<World> {
         true
     }
 
-    fn ring(&self) {
+    fn wake(&self) {
         self.with(|state| {
-            state.is_rung = true;
+            state.is_woken = true;
             self.changed.notify_all();
         });
     }
 }
 
 /// What is driven.
-struct Driven {
-    world: Arc<World>,
+struct MockMachine {
+    kernel: Arc<MockKernel>,
     /// What was read and not yet taken.
     input: Vec<Message>,
-    told: u32,
-    asked: u32,
+    responses: u32,
+    requests: u32,
     has_failed: bool,
 }
 
-impl Driven {
-    fn look(&mut self) {
-        let world = Arc::clone(&self.world);
-        world.with(|state| self.input.append(&mut state.sent));
+impl MockMachine {
+    fn read_input(&mut self) {
+        let kernel = Arc::clone(&self.kernel);
+        kernel.with(|state| self.input.append(&mut state.sent));
     }
 
     /// A wait for `count` messages; nothing if that has failed.
-    fn told(&mut self, count: u32) -> Option<Result<(), ()>> {
+    fn responses(&mut self, count: u32) -> Option<Result<(), ()>> {
         self.flush();
         if self.has_failed {
             return Some(Err(()));
         }
-        (self.told >= count).then_some(Ok(()))
+        (self.responses >= count).then_some(Ok(()))
     }
 
     fn flush(&mut self) {
-        let asked = std::mem::take(&mut self.asked);
-        if asked > 0 {
-            self.world.with(|state| {
-                state.answers += asked;
-                self.world.changed.notify_all();
+        let requests = std::mem::take(&mut self.requests);
+        if requests > 0 {
+            self.kernel.with(|state| {
+                state.answers += requests;
+                self.kernel.changed.notify_all();
             });
         }
     }
 }
 
-impl Drive for Driven {
-    type Gate = Arc<World>;
-    type Patience = ();
+impl StateMachine for MockMachine {
+    type Poller = Arc<MockKernel>;
+    type SpinBudget = ();
 
-    fn patience(&self) {}
+    fn spin_budget(&self) {}
 
-    fn is_patient(&mut self, (): &mut ()) -> bool {
+    fn keep_spinning(&mut self, (): &mut ()) -> bool {
         false
     }
 
-    fn has_come(&mut self) -> bool {
-        self.look();
+    fn poll_input(&mut self) -> bool {
+        self.read_input();
         !self.input.is_empty()
     }
 
-    fn pump(&mut self) {
+    fn process_input(&mut self) {
         for message in self.input.drain(..) {
             match message {
-                Told => self.told += 1,
-                Asked => self.asked += 1,
+                Response => self.responses += 1,
+                Request => self.requests += 1,
             }
         }
     }
 
-    fn answer(&mut self) {
-        self.look();
-        self.pump();
+    fn process_io(&mut self) {
+        self.read_input();
+        self.process_input();
         self.flush();
     }
 
-    fn attend(&mut self) {
-        self.world.with(|state| state.is_signalled = false);
-        self.answer();
+    fn on_wakeup(&mut self) {
+        self.kernel.with(|state| state.is_signalled = false);
+        self.process_io();
     }
 
-    fn take_news(&mut self) -> bool {
+    fn take_progress(&mut self) -> bool {
         false
     }
 
@@ -204,54 +204,58 @@ impl Drive for Driven {
         self.has_failed
     }
 
-    fn may_wake(&self) -> bool {
-        self.world.way == Way::Socket
+    fn can_wake_poller(&self) -> bool {
+        self.kernel.transport == Transport::Socket
     }
 
-    fn want(&mut self, _gate: &Arc<World>) {}
+    fn update_interest(&mut self, _poller: &Arc<MockKernel>) {}
 
-    fn doze(&self, is_awaited: bool) -> bool {
-        self.world.way == Way::Socket
-            || self.world.with(|state| {
-                state.is_deep = !is_awaited;
-                state.is_dozing = state.sent.is_empty();
-                state.is_dozing
+    fn prepare_sleep(&self, has_waiters: bool) -> bool {
+        self.kernel.transport == Transport::Socket
+            || self.kernel.with(|state| {
+                state.is_deep = !has_waiters;
+                state.is_sleeping = state.sent.is_empty();
+                state.is_sleeping
             })
     }
 
-    fn rouse(&self) {
-        if self.world.way == Way::SharedMemory {
-            self.world.with(|state| state.is_dozing = false);
+    fn mark_awake(&self) {
+        if self.kernel.transport == Transport::SharedMemory {
+            self.kernel.with(|state| state.is_sleeping = false);
         }
     }
 }
 
-type Team = Monitor<Driven>;
+type Team = Monitor<MockMachine>;
 /// What the service does.
 type Serve = fn(&Team);
 
 /// A station whose service does `serve`; `life` is what its first worker and others do. Then the service is
 /// ended.
-fn station(way: Way, serve: Serve, life: impl FnOnce(&Arc<Team>, &Arc<World>)) {
-    let world = World::new(way);
-    let driven = Driven {
-        world: Arc::clone(&world),
+fn station(
+    transport: Transport,
+    serve: Serve,
+    scenario: impl FnOnce(&Arc<Team>, &Arc<MockKernel>),
+) {
+    let kernel = MockKernel::new(transport);
+    let machine = MockMachine {
+        kernel: Arc::clone(&kernel),
         input: Vec::new(),
-        told: 0,
-        asked: 0,
+        responses: 0,
+        requests: 0,
         has_failed: false,
     };
-    let team = Arc::new(Monitor::new(driven, Arc::clone(&world), Duration::ZERO));
+    let team = Arc::new(Monitor::new(machine, Arc::clone(&kernel), Duration::ZERO));
     // A station notes its handler of faults first: from then on it dozes while nobody looks.
     team.with(|_| ());
-    let service = beside(&team, serve);
-    life(&team, &world);
-    team.end();
+    let service = spawn_with(&team, serve);
+    scenario(&team, &kernel);
+    team.shutdown();
     service.join().unwrap();
 }
 
 /// Another thread that uses what is shared.
-fn beside<T: Send + Sync + 'static>(
+fn spawn_with<T: Send + Sync + 'static>(
     shared: &Arc<T>,
     act: impl FnOnce(&T) + Send + 'static,
 ) -> thread::JoinHandle<()> {
@@ -260,157 +264,174 @@ fn beside<T: Send + Sync + 'static>(
 }
 
 /// What a peer does: it says something, or waits until it has got an answer.
-type Acts = &'static [Option<Message>];
+type Script = &'static [Option<Message>];
 
-fn peer(world: &Arc<World>, acts: Acts) -> thread::JoinHandle<()> {
-    beside(world, move |world: &World| {
-        for act in acts {
+fn peer(kernel: &Arc<MockKernel>, script: Script) -> thread::JoinHandle<()> {
+    spawn_with(kernel, move |kernel: &MockKernel| {
+        for act in script {
             match act {
-                Some(message) => world.say(*message),
-                None => world.await_answer(),
+                Some(message) => kernel.send(*message),
+                None => kernel.await_response(),
             }
         }
     })
 }
 
-fn awaits(team: &Team, count: u32) {
-    team.wait(|driven| driven.told(count)).unwrap();
+fn wait_for_responses(team: &Team, count: u32) {
+    team.wait(|machine| machine.responses(count)).unwrap();
 }
 
 /// One worker waits for all that it is told, one thing after the other.
-fn one_waits(way: Way, serve: Serve, acts: Acts) {
-    station(way, serve, |team, world| {
-        let peer = peer(world, acts);
-        let told = acts.iter().filter(|act| **act == Some(Told));
-        (1..).zip(told).for_each(|(count, _)| awaits(team, count));
+fn one_waits(transport: Transport, serve: Serve, script: Script) {
+    station(transport, serve, |team, kernel| {
+        let peer = peer(kernel, script);
+        let responses = script.iter().filter(|act| **act == Some(Response));
+        (1..)
+            .zip(responses)
+            .for_each(|(count, _)| wait_for_responses(team, count));
         peer.join().unwrap();
     });
 }
 
 /// One worker waits, while another thread does something.
-fn one_waits_while(way: Way, serve: Serve, act: fn(&Team)) {
-    station(way, serve, |team, world| {
-        let other = beside(team, act);
-        let peer = peer(world, &[Some(Told)]);
-        awaits(team, 1);
+fn one_waits_while(transport: Transport, serve: Serve, act: fn(&Team)) {
+    station(transport, serve, |team, kernel| {
+        let other = spawn_with(team, act);
+        let peer = peer(kernel, &[Some(Response)]);
+        wait_for_responses(team, 1);
         other.join().unwrap();
         peer.join().unwrap();
     });
 }
 
 /// The worker computes, and the peer asks.
-fn one_is_asked(way: Way, serve: Serve) {
-    station(way, serve, |_, world| {
-        world.say(Asked);
-        world.await_answer();
+fn request_while_computing(transport: Transport, serve: Serve) {
+    station(transport, serve, |_, kernel| {
+        kernel.send(Request);
+        kernel.await_response();
     });
 }
 
 /// One worker waits for what never comes, and another gives up.
-fn one_gives_up(way: Way, serve: Serve) {
-    station(way, serve, |team, _| {
-        let other = beside(team, |team: &Team| {
-            assert_eq!(team.wait(|driven| driven.told(1)), Err(()));
+fn abort_while_waiting(transport: Transport, serve: Serve) {
+    station(transport, serve, |team, _| {
+        let other = spawn_with(team, |team: &Team| {
+            assert_eq!(team.wait(|machine| machine.responses(1)), Err(()));
         });
-        team.fail(|driven| driven.has_failed = true);
+        team.fail(|machine| machine.has_failed = true);
         other.join().unwrap();
     });
 }
 
-fn holds(preemptions: usize, what: &str, model: fn(Way, Serve)) {
-    for (way, through) in [(Way::Socket, "socket"), (Way::SharedMemory, "memory")] {
-        let name = format!("team, {what}, by {through}");
-        explore_within(preemptions, &name, move || model(way, Team::serve));
+fn check_model(preemptions: usize, what: &str, model: fn(Transport, Serve)) {
+    for (transport, label) in [
+        (Transport::Socket, "socket"),
+        (Transport::SharedMemory, "memory"),
+    ] {
+        let name = format!("team, {what}, by {label}");
+        explore_bounded(preemptions, &name, move || model(transport, Team::serve));
     }
 }
 
 #[test]
-fn a_worker_is_woken_by_what_it_waits_for() {
-    holds(3, "one waits", |way, serve| {
-        one_waits(way, serve, &[Some(Told)])
+fn response_wakes_waiting_worker() {
+    check_model(3, "one waits", |transport, serve| {
+        one_waits(transport, serve, &[Some(Response)])
     });
-    holds(3, "one waits twice", |way, serve| {
-        one_waits(way, serve, &[Some(Told), Some(Told)]);
-    });
-}
-
-#[test]
-fn two_workers_are_woken_by_what_both_wait_for() {
-    holds(2, "two wait", |way, serve| {
-        one_waits_while(way, serve, |team| awaits(team, 1));
+    check_model(3, "one waits twice", |transport, serve| {
+        one_waits(transport, serve, &[Some(Response), Some(Response)]);
     });
 }
 
 #[test]
-fn who_takes_the_baton_for_a_moment_leaves_nobody_asleep() {
-    holds(2, "one waits, one looks", |way, serve| {
-        one_waits_while(way, serve, |team| team.with(|_| ()));
+fn response_wakes_both_waiting_workers() {
+    check_model(2, "two wait", |transport, serve| {
+        one_waits_while(transport, serve, |team| wait_for_responses(team, 1));
     });
 }
 
 #[test]
-fn who_asks_is_answered() {
-    holds(3, "one is asked while it computes", one_is_asked);
-    holds(2, "one is asked while it waits", |way, serve| {
-        one_waits(way, serve, &[Some(Asked), None, Some(Told)]);
-    });
-    holds(2, "one is asked after its wait", |way, serve| {
-        one_waits(way, serve, &[Some(Told), Some(Asked), None]);
+fn brief_lock_holder_loses_no_wakeup() {
+    check_model(2, "one waits, one looks", |transport, serve| {
+        one_waits_while(transport, serve, |team| team.with(|_| ()));
     });
 }
 
 #[test]
-fn a_team_that_is_given_up_ends() {
-    holds(3, "one gives up", one_gives_up);
+fn peer_request_is_always_answered() {
+    check_model(3, "one is asked while it computes", request_while_computing);
+    check_model(2, "one is asked while it waits", |transport, serve| {
+        one_waits(transport, serve, &[Some(Request), None, Some(Response)]);
+    });
+    check_model(2, "one is asked after its wait", |transport, serve| {
+        one_waits(transport, serve, &[Some(Response), Some(Request), None]);
+    });
+}
+
+#[test]
+fn abort_wakes_waiting_worker() {
+    check_model(3, "one gives up", abort_while_waiting);
 }
 
 /// A service that does not wait for the baton sleeps while a worker takes the gate for open.
 #[test]
-fn a_service_that_finds_the_baton_taken_and_sleeps_is_not_woken_again() {
-    let hasty: Serve = |team| {
-        while !team.is_over.load(Ordering::Acquire) {
-            team.gate.sleep();
-            if let Ok(held) = team.shared.try_lock() {
-                held.driven.rouse();
-                team.attend(held);
+fn service_that_only_tries_the_lock_deadlocks() {
+    let try_lock_service: Serve = |team| {
+        while !team.is_shut_down.load(Ordering::Acquire) {
+            team.poller.sleep();
+            if let Ok(guard) = team.shared.try_lock() {
+                guard.machine.mark_awake();
+                team.on_wakeup(guard);
             }
         }
     };
-    for way in [Way::Socket, Way::SharedMemory] {
-        let objection = objection(move || one_waits(way, hasty, &[Some(Told)]));
-        assert!(objection.starts_with("deadlock"), "{way:?}: {objection}");
+    for transport in [Transport::Socket, Transport::SharedMemory] {
+        let failure_message =
+            failure_message(move || one_waits(transport, try_lock_service, &[Some(Response)]));
+        assert!(
+            failure_message.starts_with("deadlock"),
+            "{transport:?}: {failure_message}"
+        );
     }
 }
 
 /// What comes while the baton is put down may be what a worker sleeps for.
 #[test]
-fn who_does_not_announce_what_kept_it_from_dozing_leaves_a_worker_asleep() {
-    let silent = |team: &Team| {
-        let mut held = team.take();
-        if !held.is_driven {
-            while !held.driven.doze(held.sleepers > 0) {
-                held.driven.rouse();
-                held.driven.answer();
+fn release_without_notifying_workers_deadlocks() {
+    let release_without_notify = |team: &Team| {
+        let mut guard = team.take();
+        if !guard.has_driver {
+            while !guard.machine.prepare_sleep(guard.sleepers > 0) {
+                guard.machine.mark_awake();
+                guard.machine.process_io();
             }
-            team.open(&mut held);
+            team.arm_poller(&mut guard);
         }
     };
-    let objection = objection(move || one_waits_while(Way::SharedMemory, Team::serve, silent));
-    assert!(objection.starts_with("deadlock"), "{objection}");
+    let failure_message = failure_message(move || {
+        one_waits_while(Transport::SharedMemory, Team::serve, release_without_notify)
+    });
+    assert!(failure_message.starts_with("deadlock"), "{failure_message}");
 }
 
 /// What can wait for those who compute cannot wait for who sleeps.
 #[test]
-fn who_lets_others_be_quiet_while_a_worker_sleeps_leaves_it_asleep() {
-    let deep = |team: &Team| {
-        let mut held = team.take();
-        if !held.is_driven {
-            while !held.driven.doze(false) {
-                team.answer(&mut held);
+fn deep_sleep_with_a_sleeping_worker_deadlocks() {
+    let release_with_deep_sleep = |team: &Team| {
+        let mut guard = team.take();
+        if !guard.has_driver {
+            while !guard.machine.prepare_sleep(false) {
+                team.process_io(&mut guard);
             }
-            team.open(&mut held);
+            team.arm_poller(&mut guard);
         }
     };
-    let objection = objection(move || one_waits_while(Way::SharedMemory, Team::serve, deep));
-    assert!(objection.starts_with("deadlock"), "{objection}");
+    let failure_message = failure_message(move || {
+        one_waits_while(
+            Transport::SharedMemory,
+            Team::serve,
+            release_with_deep_sleep,
+        )
+    });
+    assert!(failure_message.starts_with("deadlock"), "{failure_message}");
 }

@@ -12,17 +12,17 @@
 //!
 //! - [`desk`] is what the heap has of the team.
 //! - [`phase`] is what a worker works on.
-//! - [`long_phase`] is what becomes of one that changes more than a commit can hold.
-//! - [`aside`] is how it meets others before the end of a phase.
-//! - [`crew`] is what workers of one station share.
-//! - [`stand_in`] takes the places of the dead, if a team spreads.
+//! - [`large_phase`] is what becomes of one that changes more than a commit can hold.
+//! - [`side_session`] is how it meets others before the end of a phase.
+//! - [`local`] is what workers of one station share.
+//! - [`takeover`] takes the places of the dead, if a team spreads.
 
-mod aside;
-mod crew;
-mod desk;
-mod long_phase;
+mod large_phase;
+mod local;
 mod phase;
-mod stand_in;
+mod progress;
+mod side_session;
+mod takeover;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -33,100 +33,107 @@ use tracing::info;
 
 use super::lifecycle::take_root;
 use super::region::RegionRecord;
-use super::reporter::{Counted, Reporter};
+use super::reporter::{Reporter, Totals};
 use super::run::{Finish, data_name, set_up};
-use super::untyped::{Kept, Untyped};
-use super::waits::{WaitClock, Waits};
+use super::type_erasure::{ErasedProgram, OutputHandle};
+use super::wait_time::{WaitClock, WaitTimes};
 use super::worker::Memory;
-use super::workers::{self, Ran};
-use super::{Report, TeamError, TeamOptions, Turn, Worker, record};
-use crate::error::{Error, ErrorKind, OrCorrupt as _, Result, is_of_station};
+use super::worker_threads::{self, WorkerResult};
+use super::{Phase, Report, TeamError, TeamOptions, Worker, record};
+use crate::error::{Error, ErrorKind, OrCorrupt as _, Result, is_station_error};
 use crate::station::Station;
 use crate::transaction::Transaction;
-use aside::Aside;
-use crew::Crew;
-use desk::Desk;
-pub(super) use phase::Phase;
-use stand_in::live_for_others;
+use local::LocalWorkers;
+pub(super) use phase::PhaseTransaction;
+use progress::ProgressTable;
+use side_session::SideSession;
+use takeover::run_with_takeover;
 
 /// Runs the program as one station of such a team, until all are done.
 pub(super) fn run(
     station: &mut Station,
     team: &TeamOptions,
-    program: &dyn Untyped,
+    program: &dyn ErasedProgram,
     finish: &mut Finish<'_>,
-) -> Result<Report<Kept>> {
-    let rank = record::take_place(station, team)?;
-    let mut reports = live_for_others(station, team, program, rank)?.into_iter();
+) -> Result<Report<OutputHandle>> {
+    let rank = record::acquire_rank(station, team)?;
+    let mut reports = run_with_takeover(station, team, program, rank)?.into_iter();
     let mut report = reports.next().expect("it has lived itself");
     for other in reports {
         report.outputs.extend(other.outputs);
         report.waited.extend(other.waited);
-        report.counts = report.counts.and(&other.counts);
+        report.counts = report.counts.merge(&other.counts);
     }
     station.transaction(|tx| {
         finish(tx, &report)?;
-        record::end(tx, &team.name)
+        record::mark_finished(tx, &team.name)
     })?;
     Ok(report)
 }
 
 /// Lives in one place of the team until all are done.
-fn live(
+fn run_rank(
     station: &mut Station,
     team: &TeamOptions,
-    program: &dyn Untyped,
+    program: &dyn ErasedProgram,
     rank: u16,
-) -> Result<Report<Kept>> {
-    let crew = sit_down(station, team, program, rank)?;
+) -> Result<Report<OutputHandle>> {
+    let local = claim_workers(station, team, program, rank)?;
     info!(target: "plurix::team", team = team.name, rank, "the station has its place in the team");
     let own = usize::from(rank) * usize::from(team.workers);
     let own = own..own + usize::from(team.workers);
     let first = station.transaction(|tx| {
         let phases = own
             .clone()
-            .map(|worker| Ok(tx.get(crew.desk.seat(worker)?)?.phases));
+            .map(|worker| Ok(tx.get(local.table.slot(worker)?)?.phases));
         phases.collect::<Result<Vec<u64>>>()
     })?;
     let first_phase = first.into_iter().min().unwrap_or(0);
-    let (waits, phases) = (Waits::new(own.len()), AtomicU64::new(first_phase));
-    let counted = || {
-        Some(Counted {
-            counts: crew.stations.tally.counts(),
-            lines: 0,
-            line_pages: 0,
-            overheard_pages: 0,
-            regions: crew.stations.tally.regions(),
+    let (waits, phases) = (WaitTimes::new(own.len()), AtomicU64::new(first_phase));
+    let totals = || {
+        Some(Totals {
+            counts: local.sessions.counters.counts(),
+            checkpoints: 0,
+            checkpoint_pages: 0,
+            snooped_pages: 0,
+            regions: local.sessions.counters.regions(),
         })
     };
     let reporter = Reporter {
-        counted: &counted,
+        totals: &totals,
         waits: &waits,
         phases: &phases,
         first_phase,
     };
-    let begin = Instant::now();
+    let start = Instant::now();
     let work = |worker, waits: WaitClock<'_>| {
-        let lives = AssertUnwindSafe(|| run_worker(program, (&crew, worker), waits, &phases));
-        let ran = catch_unwind(lives);
-        if !matches!(ran, Ok(Ok(_))) {
+        let body = AssertUnwindSafe(|| run_worker(program, (&local, worker), waits, &phases));
+        let result = catch_unwind(body);
+        if !matches!(result, Ok(Ok(_))) {
             // The others of this station wait for this worker.
-            crew.stations.end();
+            local.sessions.interrupt_all();
         }
-        ran.unwrap_or_else(|panic| resume_unwind(panic))
+        result.unwrap_or_else(|panic| resume_unwind(panic))
     };
-    let place = (&mut *station, rank);
-    let ran = workers::run(place, team, own, &reporter, &mut &*crew.stations, &work)?;
-    let elapsed = begin.elapsed();
-    let (fine, failed): (Vec<_>, Vec<_>) = ran.into_iter().partition(Result::is_ok);
-    if let Some(error) = cause(failed) {
-        if !is_of_station(error.kind()) {
-            let given_up = crew.desk.given_up;
-            station.transaction(|tx| tx.set(given_up, u64::from(rank) + 1))?;
+    let member_rank = (&mut *station, rank);
+    let result = worker_threads::run(
+        member_rank,
+        team,
+        own,
+        &reporter,
+        &mut &*local.sessions,
+        &work,
+    )?;
+    let elapsed = start.elapsed();
+    let (succeeded, failed): (Vec<_>, Vec<_>) = result.into_iter().partition(Result::is_ok);
+    if let Some(error) = root_cause(failed) {
+        if !is_station_error(error.kind()) {
+            let aborted_by = local.table.aborted_by;
+            station.transaction(|tx| tx.set(aborted_by, u64::from(rank) + 1))?;
         }
         return Err(error);
     }
-    let (outputs, waited) = fine.into_iter().flatten().unzip();
+    let (outputs, waited) = succeeded.into_iter().flatten().unzip();
     Ok(Report {
         outputs,
         rank,
@@ -134,98 +141,102 @@ fn live(
         first_phase,
         elapsed,
         waited,
-        counts: crew.stations.tally.counts(),
+        counts: local.sessions.counters.counts(),
         mechanism: None,
         restarts: 0,
-        lines: 0,
-        line_pages: 0,
-        overheard_pages: 0,
-        kept_phases: 0,
+        checkpoints: 0,
+        checkpoint_pages: 0,
+        snooped_pages: 0,
+        preserved_phases: 0,
     })
 }
 
-fn desk_root(name: &str) -> String {
+fn progress_root(name: &str) -> String {
     format!("desk/{name}")
 }
 
 /// Frees the progress table of a team, if it has one.
 pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
-    let desk = take_root::<Desk>(tx, &desk_root(name))?;
-    desk.map_or(Ok(()), |desk| desk.destroy(tx))
+    let table = take_root::<ProgressTable>(tx, &progress_root(name))?;
+    table.map_or(Ok(()), |table| table.destroy(tx))
 }
 
 /// Sets the team up, if nobody has, and has the workers of this station run here from now on.
-fn sit_down(
+fn claim_workers(
     station: &mut Station,
     team: &TeamOptions,
-    program: &dyn Untyped,
+    program: &dyn ErasedProgram,
     rank: u16,
-) -> Result<Arc<Crew>> {
-    let root = desk_root(&team.name);
-    let count = team.workers_in_all();
+) -> Result<Arc<LocalWorkers>> {
+    let root = progress_root(&team.name);
+    let count = team.total_workers();
     set_up(station, team, program, &|tx| {
-        let desk = Desk::create(tx, count)?;
-        let desk = tx.alloc(desk)?;
-        tx.set_root(&root, desk)
+        let table = ProgressTable::create(tx, count)?;
+        let table = tx.alloc(table)?;
+        tx.set_root(&root, table)
     })?;
-    let life = station.incarnation();
+    let incarnation = station.incarnation();
     let first = usize::from(rank) * usize::from(team.workers);
     let workers = first..first + usize::from(team.workers);
-    let (regions, desk) = station.transaction(|tx| {
-        program.find_data(tx, &data_name(&team.name))?;
+    let (regions, table) = station.transaction(|tx| {
+        program.load_data(tx, &data_name(&team.name))?;
         let regions = record::regions(tx, &team.name)?.or_corrupt("team")?;
-        let desk = *tx.get(tx.root::<Desk>(&root)?)?;
-        if desk.seats.len() != count {
-            return Err(TeamError::OtherWorkers(desk.seats.len()).into());
+        let table = *tx.get(tx.root::<ProgressTable>(&root)?)?;
+        if table.slots.len() != count {
+            return Err(TeamError::WorkerCountMismatch(table.slots.len()).into());
         }
-        desk.sit(tx, workers.clone(), life)?;
-        if *tx.get(desk.given_up)? == u64::from(rank) + 1 {
-            tx.set(desk.given_up, 0)?;
+        table.assign(tx, workers.clone(), incarnation)?;
+        if *tx.get(table.aborted_by)? == u64::from(rank) + 1 {
+            tx.set(table.aborted_by, 0)?;
         }
-        Ok((regions, desk))
+        Ok((regions, table))
     })?;
-    let regions = regions.iter().map(RegionRecord::run).collect();
-    Ok(Arc::new(Crew::new(station, team, desk, regions)?))
+    let regions = regions.iter().map(RegionRecord::range).collect();
+    Ok(Arc::new(LocalWorkers::new(station, team, table, regions)?))
 }
 
 /// One worker's life.
 fn run_worker(
-    program: &dyn Untyped,
-    (crew, worker): (&Arc<Crew>, usize),
+    program: &dyn ErasedProgram,
+    (local, worker): (&Arc<LocalWorkers>, usize),
     waits: WaitClock<'_>,
     phases: &AtomicU64,
-) -> Result<Ran> {
-    let mut station = crew.stations.join()?;
-    let mut done = station.statistics();
-    let beside = Mutex::new(Aside::new(Arc::clone(crew), worker));
-    let seat = crew.desk.seat(worker)?;
-    long_phase::write_changes(&mut station, crew, worker)?;
-    let mut is_long = false;
-    let mut phase = station.transaction(|tx| Ok(tx.get(seat)?.phases))?;
+) -> Result<WorkerResult> {
+    let mut station = local.sessions.join()?;
+    let mut reported = station.statistics();
+    let side = Mutex::new(SideSession::new(Arc::clone(local), worker));
+    let slot = local.table.slot(worker)?;
+    large_phase::apply_journal(&mut station, local, worker)?;
+    let mut is_large = false;
+    let mut phase = station.transaction(|tx| Ok(tx.get(slot)?.phases))?;
     if let Some(before) = phase.checked_sub(1) {
         // Whoever had this place may have died while it waited there.
-        crew.end_phase(&mut station, before, false)?;
+        local.end_phase(&mut station, before, false)?;
     }
     loop {
-        let place = (&**crew, worker, &beside);
-        let mut run = |is_long| run_phase(&mut station, program, place, waits, (phase, is_long));
-        let turn = match run(is_long) {
-            Err(error) if matches!(error.kind(), ErrorKind::TooLarge { .. }) && !is_long => {
+        let context = (&**local, worker, &side);
+        let mut run =
+            |is_large| run_phase(&mut station, program, context, waits, (phase, is_large));
+        let outcome = match run(is_large) {
+            Err(error) if matches!(error.kind(), ErrorKind::TooLarge { .. }) && !is_large => {
                 // Those behind it may be as long, which is then seen before they are sent.
-                is_long = true;
-                run(is_long)?
+                is_large = true;
+                run(is_large)?
             }
-            ran => ran?,
+            result => result?,
         };
-        if is_long {
-            long_phase::write_changes(&mut station, crew, worker)?;
+        if is_large {
+            large_phase::apply_journal(&mut station, local, worker)?;
         }
-        crew.end_phase(&mut station, phase, matches!(turn, Turn::Done(_)))?;
+        local.end_phase(&mut station, phase, matches!(outcome, Phase::Done(_)))?;
         waits.stop();
-        crew.stations.tally.add(&mut done, station.statistics());
+        local
+            .sessions
+            .counters
+            .add(&mut reported, station.statistics());
         phase += 1;
         phases.fetch_max(phase, Ordering::Relaxed);
-        if let Turn::Done(output) = turn {
+        if let Phase::Done(output) = outcome {
             return Ok((output, waits.waited()));
         }
     }
@@ -234,65 +245,63 @@ fn run_worker(
 /// Runs a phase until it has happened. The worker waits from then on. What a long one changes is still to be written.
 fn run_phase(
     station: &mut Station,
-    program: &dyn Untyped,
-    (crew, worker, beside): (&Crew, usize, &Mutex<Aside>),
+    program: &dyn ErasedProgram,
+    (local, worker, side): (&LocalWorkers, usize, &Mutex<SideSession>),
     waits: WaitClock<'_>,
-    (phase, is_long): (u64, bool),
-) -> Result<Turn<Kept>> {
-    let seat = crew.desk.seat(worker)?;
+    (phase, is_large): (u64, bool),
+) -> Result<Phase<OutputHandle>> {
+    let slot = local.table.slot(worker)?;
     let mut output = None;
     station.transaction(|tx| {
         output = None;
         waits.stop();
-        if tx.get(seat)?.life != crew.life.0 {
+        if tx.get(slot)?.incarnation != local.incarnation.0 {
             return Err(TeamError::Fenced.into());
         }
-        beside
-            .lock()
+        side.lock()
             .unwrap_or_else(PoisonError::into_inner)
             .begin(phase);
-        let mut place = Worker {
+        let mut handle = Worker {
             index: worker,
-            count: crew.count,
+            count: local.count,
             waits,
-            memory: Memory::Heap(Phase::new(tx.slices(), waits, beside)),
+            memory: Memory::Heap(PhaseTransaction::new(tx.slices(), waits, side)),
         };
-        let turn = program.phase(&mut place, phase);
-        let Memory::Heap(memory) = place.memory else {
+        let outcome = program.phase(&mut handle, phase);
+        let Memory::Heap(memory) = handle.memory else {
             unreachable!("it was made of that")
         };
         let has_written = memory.slices.has_writes();
-        let course = memory.slices.end();
-        tx.resume(&course);
-        crew.stations.tally.missed(&course.misses);
+        let accesses = memory.slices.end();
+        tx.resume(&accesses);
+        local.sessions.counters.record_misses(&accesses.misses);
         waits.start();
-        let turn = turn?;
-        let is_kept = is_long && has_written && long_phase::is_long(&tx.pages.write_set());
-        if is_kept {
+        let outcome = outcome?;
+        let is_journaled = is_large && has_written && large_phase::is_large(&tx.pages.write_set());
+        if is_journaled {
             let changes = tx.pages.take_writes();
-            beside
-                .lock()
+            side.lock()
                 .unwrap_or_else(PoisonError::into_inner)
-                .keep_changes(&changes)?;
+                .journal_changes(&changes)?;
         }
-        let seat = tx.get_mut(seat)?;
-        match turn {
-            Turn::Next if is_kept => seat.long = phase + 1,
-            Turn::Next => seat.phases = phase + 1,
+        let slot = tx.get_mut(slot)?;
+        match outcome {
+            Phase::Continue if is_journaled => slot.large_phase = phase + 1,
+            Phase::Continue => slot.phases = phase + 1,
             // It runs again if the station is lost before its results are in the heap: it must find the same.
-            Turn::Done(_) if has_written => return Err(TeamError::WritesAtEnd.into()),
-            Turn::Done(done) => {
-                seat.last = phase + 1;
-                output = Some(done);
+            Phase::Done(_) if has_written => return Err(TeamError::WriteInLastPhase.into()),
+            Phase::Done(value) => {
+                slot.last = phase + 1;
+                output = Some(value);
             }
         }
         Ok(())
     })?;
-    Ok(output.map_or(Turn::Next, Turn::Done))
+    Ok(output.map_or(Phase::Continue, Phase::Done))
 }
 
 /// Why workers failed, if some did: the others of the station were interrupted then.
-fn cause<T>(failed: Vec<Result<T>>) -> Option<Error> {
+fn root_cause<T>(failed: Vec<Result<T>>) -> Option<Error> {
     let mut errors: Vec<_> = failed.into_iter().filter_map(Result::err).collect();
     errors.sort_by_key(|error| matches!(error.kind(), ErrorKind::Interrupted));
     errors.into_iter().next()

@@ -4,80 +4,84 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
-use super::aside::Aside;
+use super::side_session::SideSession;
 use crate::error::Result;
 use crate::team::TeamError;
-use crate::team::waits::WaitClock;
+use crate::team::wait_time::WaitClock;
 use crate::transaction::Slices;
 
 /// A phase, or a step within one, which has nobody beside it.
-pub(in crate::team) struct Phase<'t> {
+pub(in crate::team) struct PhaseTransaction<'t> {
     pub(in crate::team) slices: Slices<'t>,
     pub(in crate::team) waits: WaitClock<'t>,
-    beside: Option<&'t Mutex<Aside>>,
+    side: Option<&'t Mutex<SideSession>>,
 }
 
-impl<'t> Phase<'t> {
-    pub(super) fn new(slices: Slices<'t>, waits: WaitClock<'t>, beside: &'t Mutex<Aside>) -> Self {
+impl<'t> PhaseTransaction<'t> {
+    pub(super) fn new(
+        slices: Slices<'t>,
+        waits: WaitClock<'t>,
+        side: &'t Mutex<SideSession>,
+    ) -> Self {
         Self {
             slices,
             waits,
-            beside: Some(beside),
+            side: Some(side),
         }
     }
 
-    fn beside(&self) -> Result<MutexGuard<'t, Aside>, TeamError> {
-        let beside = self.beside.ok_or(TeamError::WithinStep)?;
-        Ok(beside.lock().unwrap_or_else(PoisonError::into_inner))
+    fn side(&self) -> Result<MutexGuard<'t, SideSession>, TeamError> {
+        let side = self.side.ok_or(TeamError::SyncInAtomicSection)?;
+        Ok(side.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// The same, for what orders the worker's writes before those of others: there are none yet.
-    fn before_writes(&self) -> Result<MutexGuard<'t, Aside>, TeamError> {
+    fn side_before_writes(&self) -> Result<MutexGuard<'t, SideSession>, TeamError> {
         match self.slices.has_writes() {
-            true => Err(TeamError::WritesBefore),
-            false => self.beside(),
+            true => Err(TeamError::SyncAfterWrite),
+            false => self.side(),
         }
     }
 
     /// Brings some bytes to a meeting; returns what all workers have brought, one after the other.
-    pub(in crate::team) fn meet(&self, bytes: &[u8]) -> Result<Vec<u8>> {
-        let mut beside = self.before_writes()?;
+    pub(in crate::team) fn barrier(&self, bytes: &[u8]) -> Result<Vec<u8>> {
+        let mut side = self.side_before_writes()?;
         self.waits.start();
-        let all = beside.meet(bytes);
+        let all = side.barrier(bytes);
         self.waits.stop();
         all
     }
 
     /// Takes a step: a transaction of its own, in which `step` works on a phase that it gives back.
-    pub(in crate::team) fn step<R: FromBytes + IntoBytes + Immutable>(
+    pub(in crate::team) fn atomic_section<R: FromBytes + IntoBytes + Immutable>(
         &self,
-        mut step: impl for<'s> FnMut(Phase<'s>) -> (Result<R>, Phase<'s>),
+        mut body: impl for<'s> FnMut(PhaseTransaction<'s>) -> (Result<R>, PhaseTransaction<'s>),
     ) -> Result<R> {
-        self.before_writes()?.step(|tx| {
-            let (result, phase) = step(Phase {
+        self.side_before_writes()?.run_once(|tx| {
+            let (result, phase) = body(PhaseTransaction {
                 slices: tx.slices(),
                 waits: self.waits,
-                beside: None,
+                side: None,
             });
-            let course = phase.slices.end();
-            tx.resume(&course);
+            let accesses = phase.slices.end();
+            tx.resume(&accesses);
             result
         })
     }
 
-    pub(in crate::team) fn raise(&self, flag: u32, value: u64) -> Result<()> {
-        self.before_writes()?.raise(flag, value)
+    pub(in crate::team) fn set_flag(&self, flag: u32, value: u64) -> Result<()> {
+        self.side_before_writes()?.set_flag(flag, value)
     }
 
-    pub(in crate::team) fn wait_raised(&self, flag: u32, least: u64) -> Result<()> {
-        let mut beside = self.before_writes()?;
+    pub(in crate::team) fn wait_flag(&self, flag: u32, min_value: u64) -> Result<()> {
+        let mut side = self.side_before_writes()?;
         self.waits.start();
-        let raised = beside.wait_raised(flag, least);
+        let result = side.wait_flag(flag, min_value);
         self.waits.stop();
-        raised
+        result
     }
 
     pub(in crate::team) fn fetch_add(&self, counter: u32, value: u64) -> Result<u64> {
-        self.beside()?.fetch_add(counter, value)
+        self.side()?.fetch_add(counter, value)
     }
 }

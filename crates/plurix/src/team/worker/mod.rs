@@ -15,13 +15,13 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 use super::TeamError;
 use super::region::Region;
 use super::trace::Event;
-use super::transactional::Phase;
-use super::waits::WaitClock;
+use super::transactional::PhaseTransaction;
+use super::wait_time::WaitClock;
 use crate::error::{Error, ErrorKind, Result};
 use crate::plain::Plain;
 use crate::transaction::Slices;
-pub(super) use pages::OnPages;
-pub(super) use threads::{OnThreads, Room};
+pub(super) use pages::PageBackend;
+pub(super) use threads::{ThreadBackend, ThreadSync};
 
 /// One worker of a team, which runs on one thread of one station.
 ///
@@ -30,11 +30,11 @@ pub(super) use threads::{OnThreads, Room};
 ///
 /// In a [transactional](Consistency::Transactional) team a phase happens as a whole when it ends: what a worker has
 /// written is seen by nobody before that. So it meets others, or takes a [step](Self::atomically) with them, only
-/// before it writes anything ([`TeamError::WritesBefore`]). A phase may run more than once, and must do the same
+/// before it writes anything ([`TeamError::SyncAfterWrite`]). A phase may run more than once, and must do the same
 /// each time: what it had from others within the phase it then has again.
 ///
 /// In a team that has transactional regions beside others, these are used in [steps](Self::atomically) alone
-/// ([`TeamError::OutsideStep`]), and such a step changes nothing else ([`TeamError::StepOfBoth`]).
+/// ([`TeamError::OutsideAtomicSection`]), and such a step changes nothing else ([`TeamError::MixedAtomicSection`]).
 pub struct Worker<'t> {
     pub(super) index: usize,
     pub(super) count: usize,
@@ -45,29 +45,29 @@ pub struct Worker<'t> {
 /// What a worker works on.
 pub(super) enum Memory<'t> {
     /// Pages that the team's stations pass to each other.
-    Pages(OnPages<'t>),
+    Pages(PageBackend<'t>),
     /// The heap, by a transaction for each phase.
-    Heap(Phase<'t>),
+    Heap(PhaseTransaction<'t>),
     /// Memory of this process alone.
-    Threads(OnThreads<'t>),
+    Threads(ThreadBackend<'t>),
 }
 
 /// What has a region.
-enum Holder<'w, 't> {
-    Pages(&'w OnPages<'t>),
+enum Backing<'w, 't> {
+    Pages(&'w PageBackend<'t>),
     Heap(&'w Slices<'t>),
-    Threads(&'w OnThreads<'t>),
+    Threads(&'w ThreadBackend<'t>),
 }
 
 impl<'t> Worker<'t> {
-    fn holder<T: Plain>(&self, region: Region<T>) -> Result<Holder<'_, 't>> {
+    fn backing<T: Plain>(&self, region: Region<T>) -> Result<Backing<'_, 't>> {
         Ok(match &self.memory {
             Memory::Pages(pages) if region.consistency() == Consistency::Transactional => {
-                Holder::Heap(pages.heap()?)
+                Backing::Heap(pages.heap()?)
             }
-            Memory::Pages(pages) => Holder::Pages(pages),
-            Memory::Heap(phase) => Holder::Heap(&phase.slices),
-            Memory::Threads(threads) => Holder::Threads(threads),
+            Memory::Pages(pages) => Backing::Pages(pages),
+            Memory::Heap(phase) => Backing::Heap(&phase.slices),
+            Memory::Threads(threads) => Backing::Threads(threads),
         })
     }
 
@@ -85,7 +85,7 @@ impl<'t> Worker<'t> {
 
     /// This worker's part of `len` things: blocks of equal size, the first for the first worker.
     #[must_use]
-    pub fn part(&self, len: usize) -> Range<usize> {
+    pub fn chunk(&self, len: usize) -> Range<usize> {
         let begin = |index| (len as u128 * index as u128 / self.count as u128) as usize;
         begin(self.index)..begin(self.index + 1)
     }
@@ -98,23 +98,23 @@ impl<'t> Worker<'t> {
 
     /// Makes an error of the program's own; return it from the phase, and the team ends with it.
     #[must_use]
-    pub fn abort(&self, why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
-        TeamError::Aborted(Arc::from(why.into())).into()
+    pub fn abort(&self, reason: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
+        TeamError::Aborted(Arc::from(reason.into())).into()
     }
 
     /// Lends part of a region, to be read. What others write there meanwhile may or may not be seen;
     /// a program without races does not look.
     ///
     /// # Errors
-    /// [`ErrorKind::OutOfRegion`] if the range leaves the region; [`ErrorKind::Lent`] if another worker
+    /// [`ErrorKind::OutOfRegion`] if the range leaves the region; [`ErrorKind::AlreadyBorrowed`] if another worker
     /// of this station writes to some of it.
     pub fn read<T: Plain>(&self, region: Region<T>, range: Range<usize>) -> Result<Shared<'_, T>> {
         let (offset, count) = locate(region, &range)?;
-        match self.holder(region)? {
-            Holder::Pages(pages) => pages.read(offset, count),
-            Holder::Heap(slices) => slices.read(offset, count),
-            Holder::Threads(threads) => {
-                threads.told(Event::Read(offset, bytes_of::<T>(count)));
+        match self.backing(region)? {
+            Backing::Pages(pages) => pages.read(offset, count),
+            Backing::Heap(slices) => slices.read(offset, count),
+            Backing::Threads(threads) => {
+                threads.trace(Event::Read(offset, bytes_of::<T>(count)));
                 Ok(threads.view.slice(offset, count)?)
             }
         }
@@ -123,7 +123,7 @@ impl<'t> Worker<'t> {
     /// Lends part of a region, to be changed.
     ///
     /// # Errors
-    /// As [`read`](Self::read); [`ErrorKind::Lent`] also if another worker of this station reads some
+    /// As [`read`](Self::read); [`ErrorKind::AlreadyBorrowed`] also if another worker of this station reads some
     /// of it.
     pub fn write<T: Plain>(
         &self,
@@ -131,11 +131,11 @@ impl<'t> Worker<'t> {
         range: Range<usize>,
     ) -> Result<Exclusive<'_, T>> {
         let (offset, count) = locate(region, &range)?;
-        match self.holder(region)? {
-            Holder::Pages(pages) => pages.write(offset, count),
-            Holder::Heap(slices) => slices.write(offset, count),
-            Holder::Threads(threads) => {
-                threads.told(Event::Write(offset, bytes_of::<T>(count)));
+        match self.backing(region)? {
+            Backing::Pages(pages) => pages.write(offset, count),
+            Backing::Heap(slices) => slices.write(offset, count),
+            Backing::Threads(threads) => {
+                threads.trace(Event::Write(offset, bytes_of::<T>(count)));
                 Ok(threads.view.slice_mut(offset, count)?)
             }
         }
@@ -153,38 +153,38 @@ impl<'t> Worker<'t> {
     /// ```
     ///
     /// # Errors
-    /// [`TeamError::NoCells`] if the region's model is neither sequential nor total store order;
-    /// [`ErrorKind::Lent`] if a worker of this station has a slice of it; else as [`read`](Self::read).
+    /// [`TeamError::CellsUnsupported`] if the region's model is neither sequential nor total store order;
+    /// [`ErrorKind::AlreadyBorrowed`] if a worker of this station has a slice of it; else as [`read`](Self::read).
     pub fn cell<T: Plain + Number>(&self, region: Region<T>, index: usize) -> Result<Cell<'_, T>> {
         let (offset, _) = locate(region, &(index..index.saturating_add(1)))?;
         match (&self.memory, region.consistency()) {
             (Memory::Pages(pages), model) if has_cells(model) => pages.cell(offset),
             (Memory::Threads(threads), model) if has_cells(model) => {
-                threads.told(Event::Race(offset));
+                threads.trace(Event::RacyAccess(offset));
                 Ok(threads.view.cell(offset)?)
             }
-            (_, other) => Err(TeamError::NoCells(other).into()),
+            (_, other) => Err(TeamError::CellsUnsupported(other).into()),
         }
     }
 
     /// As [`write`](Self::write), for a part of which all will be changed, in whatever order: all its pages are opened
     /// at once, where a page fault opens one, or some if the program walks through them.
-    pub fn write_whole<T: Plain>(
+    pub fn write_prefaulted<T: Plain>(
         &self,
         region: Region<T>,
         range: Range<usize>,
     ) -> Result<Exclusive<'_, T>> {
-        let part = self.write(region, range.clone())?;
-        self.open(region, &range, Access::Write)?;
-        Ok(part)
+        let slice = self.write(region, range.clone())?;
+        self.prefault(region, &range, Access::Write)?;
+        Ok(slice)
     }
 
     /// Asks for part of a region that will be needed soon, and does not wait for it.
     pub fn prefetch<T: Plain>(&self, region: Region<T>, range: Range<usize>) -> Result<()> {
         let (offset, count) = locate(region, &range)?;
-        match (self.holder(region)?, region.pages(&range)) {
-            (Holder::Pages(side), Some(pages)) => side.prefetch(pages)?,
-            (Holder::Heap(slices), Some(_)) => slices.prefetch(offset, count * size_of::<T>()),
+        match (self.backing(region)?, region.pages(&range)) {
+            (Backing::Pages(memory), Some(pages)) => memory.prefetch(pages)?,
+            (Backing::Heap(slices), Some(_)) => slices.prefetch(offset, count * size_of::<T>()),
             _ => {}
         }
         Ok(())
@@ -202,15 +202,15 @@ impl<'t> Worker<'t> {
         into: &mut [T],
     ) -> Result<()> {
         let range = start..start.saturating_add(into.len());
-        if let Some(view) = self.racing(region) {
+        if let Some(view) = self.racy_view(region) {
             let (offset, count) = locate(region, &range)?;
-            self.told(Event::Read(offset, bytes_of::<T>(count)));
-            self.open(region, &range, Access::Read)?;
+            self.trace(Event::Read(offset, bytes_of::<T>(count)));
+            self.prefault(region, &range, Access::Read)?;
             return Ok(view.load_into(offset, into.as_mut_bytes())?);
         }
-        let part = self.read(region, range.clone())?;
-        self.open(region, &range, Access::Read)?;
-        into.copy_from_slice(&part);
+        let slice = self.read(region, range.clone())?;
+        self.prefault(region, &range, Access::Read)?;
+        into.copy_from_slice(&slice);
         Ok(())
     }
 
@@ -219,39 +219,39 @@ impl<'t> Worker<'t> {
     /// sequential region it is allowed while others read and write there, as for [`read_into`](Self::read_into).
     pub fn write_from<T: Plain>(&self, region: Region<T>, start: usize, from: &[T]) -> Result<()> {
         let range = start..start.saturating_add(from.len());
-        if let Holder::Heap(slices) = self.holder(region)? {
+        if let Backing::Heap(slices) = self.backing(region)? {
             let (offset, _) = locate(region, &range)?;
             return slices.overwrite(offset, from.as_bytes());
         }
-        if let Some(view) = self.racing(region) {
+        if let Some(view) = self.racy_view(region) {
             let (offset, count) = locate(region, &range)?;
-            self.told(Event::Write(offset, bytes_of::<T>(count)));
+            self.trace(Event::Write(offset, bytes_of::<T>(count)));
             if let Memory::Pages(pages) = &self.memory {
-                pages.stores(offset, bytes_of::<T>(count))?;
+                pages.note_write(offset, bytes_of::<T>(count))?;
             }
-            self.open(region, &range, Access::Write)?;
+            self.prefault(region, &range, Access::Write)?;
             return Ok(view.store_from(offset, from.as_bytes())?);
         }
-        self.write_whole(region, range)?.copy_from_slice(from);
+        self.write_prefaulted(region, range)?.copy_from_slice(from);
         Ok(())
     }
 
-    fn told(&self, event: Event) {
+    fn trace(&self, event: Event) {
         if let Memory::Threads(threads) = &self.memory {
-            threads.told(event);
+            threads.trace(event);
         }
     }
 
     /// In a step, something is changed that is not transactional.
-    fn changes_pages(&self) -> Result<()> {
+    fn note_side_effect(&self) -> Result<()> {
         match &self.memory {
-            Memory::Pages(pages) => pages.changes(),
+            Memory::Pages(pages) => pages.note_side_effect(),
             _ => Ok(()),
         }
     }
 
     /// The memory of a region in which workers may race.
-    fn racing<T: Plain>(&self, region: Region<T>) -> Option<&ViewHandle> {
+    fn racy_view<T: Plain>(&self, region: Region<T>) -> Option<&ViewHandle> {
         let view = match &self.memory {
             Memory::Pages(pages) => &pages.view,
             Memory::Threads(threads) => &threads.view,
@@ -261,9 +261,14 @@ impl<'t> Worker<'t> {
     }
 
     /// Waits until this worker can load from, or store to, part of a region without a page fault.
-    fn open<T: Plain>(&self, region: Region<T>, range: &Range<usize>, wants: Access) -> Result<()> {
-        match (self.holder(region)?, region.pages(range)) {
-            (Holder::Pages(side), Some(pages)) => side.open(pages, wants),
+    fn prefault<T: Plain>(
+        &self,
+        region: Region<T>,
+        range: &Range<usize>,
+        access: Access,
+    ) -> Result<()> {
+        match (self.backing(region)?, region.pages(range)) {
+            (Backing::Pages(memory), Some(pages)) => memory.prefault(pages, access),
             _ => Ok(()),
         }
     }
@@ -273,13 +278,13 @@ impl<'t> Worker<'t> {
     /// themselves.
     ///
     /// # Errors
-    /// [`TeamError::NotInTransactions`] if the region is transactional; else as [`read`](Self::read).
+    /// [`TeamError::UnsupportedInTransactions`] if the region is transactional; else as [`read`](Self::read).
     pub fn publish<T: Plain>(&mut self, region: Region<T>, range: Range<usize>) -> Result<()> {
         locate(region, &range)?;
-        match self.holder(region)? {
-            Holder::Pages(pages) => pages.publish(region.pages(&range)),
-            Holder::Heap(_) => Err(TeamError::NotInTransactions("publish").into()),
-            Holder::Threads(_) => Ok(()),
+        match self.backing(region)? {
+            Backing::Pages(pages) => pages.publish(region.pages(&range)),
+            Backing::Heap(_) => Err(TeamError::UnsupportedInTransactions("publish").into()),
+            Backing::Threads(_) => Ok(()),
         }
     }
 
@@ -290,45 +295,45 @@ impl<'t> Worker<'t> {
     /// As [`publish`](Self::publish).
     pub fn refresh<T: Plain>(&mut self, region: Region<T>, range: Range<usize>) -> Result<()> {
         locate(region, &range)?;
-        match (self.holder(region)?, region.pages(&range)) {
-            (Holder::Pages(side), Some(pages)) => side.refresh(pages),
-            (Holder::Heap(_), _) => Err(TeamError::NotInTransactions("refresh").into()),
+        match (self.backing(region)?, region.pages(&range)) {
+            (Backing::Pages(memory), Some(pages)) => memory.refresh(pages),
+            (Backing::Heap(_), _) => Err(TeamError::UnsupportedInTransactions("refresh").into()),
             _ => Ok(()),
         }
     }
 
     /// Raises a flag of the team to `value`, if it is not as high already. Flags begin at zero; the
     /// number is the program's choice.
-    pub fn raise(&mut self, flag: u32, value: u64) -> Result<()> {
+    pub fn set_flag(&mut self, flag: u32, value: u64) -> Result<()> {
         match &self.memory {
-            Memory::Pages(pages) => pages.raise(flag, value),
-            Memory::Heap(phase) => phase.raise(flag, value),
+            Memory::Pages(pages) => pages.set_flag(flag, value),
+            Memory::Heap(phase) => phase.set_flag(flag, value),
             Memory::Threads(threads) => {
-                threads.raise(flag, value);
+                threads.set_flag(flag, value);
                 Ok(())
             }
         }
     }
 
-    /// Waits until a flag is `least` or higher, and then sees what whoever raised it had written before.
-    pub fn wait_raised(&mut self, flag: u32, least: u64) -> Result<()> {
+    /// Waits until a flag is `min_value` or higher, and then sees what whoever raised it had written before.
+    pub fn wait_flag(&mut self, flag: u32, min_value: u64) -> Result<()> {
         match &self.memory {
-            Memory::Pages(pages) => pages.wait_raised(flag, least),
-            Memory::Heap(phase) => phase.wait_raised(flag, least),
-            Memory::Threads(threads) => threads.wait_raised(flag, least),
+            Memory::Pages(pages) => pages.wait_flag(flag, min_value),
+            Memory::Heap(phase) => phase.wait_flag(flag, min_value),
+            Memory::Threads(threads) => threads.wait_flag(flag, min_value),
         }
     }
 
     /// A barrier to which one worker brings a value, which all have afterwards.
     pub fn broadcast<T: Plain>(&mut self, from: usize, value: T) -> Result<T> {
         let values = self.gather(value)?;
-        Ok(*values.get(from).ok_or(TeamError::Disagreement)?)
+        Ok(*values.get(from).ok_or(TeamError::CollectiveMismatch)?)
     }
 
     /// Waits until all workers of the team have come here. Then everybody sees what anybody has
     /// written before.
     pub fn barrier(&mut self) -> Result<()> {
-        self.meet(&[], None).map(drop)
+        self.barrier_with(&[], None).map(drop)
     }
 
     /// A barrier to which each worker brings a value; folds them in the workers' order, so that all
@@ -344,15 +349,15 @@ impl<'t> Worker<'t> {
         self.gather_at(value, None)
     }
 
-    /// The first phase that this worker computes in a team that goes on with phase `line`: a later one if its station has logged
+    /// The first phase that this worker computes in a team that goes on with phase `checkpoint_phase`: a later one if its station has logged
     /// some. It is returned when the team has come there.
-    pub(super) fn first_phase(&self, line: u64) -> Result<u64> {
+    pub(super) fn first_phase(&self, checkpoint_phase: u64) -> Result<u64> {
         match &self.memory {
-            Memory::Pages(OnPages {
+            Memory::Pages(PageBackend {
                 recorder: Some(recorder),
                 ..
             }) => recorder.catch_up(),
-            _ => Ok(line),
+            _ => Ok(checkpoint_phase),
         }
     }
 
@@ -360,46 +365,46 @@ impl<'t> Worker<'t> {
     /// whether it was; returns whether all say the same.
     pub(super) fn end_phase(&mut self, phase: u64, is_done: bool) -> Result<bool> {
         const IS_DONE: u64 = 1;
-        const WANTS_LINE: u64 = 2;
-        let next = (!is_done).then_some(phase + 1);
-        let mut says = if is_done { IS_DONE } else { 0 };
-        if matches!(&self.memory, Memory::Pages(pages) if pages.wants_line()) {
-            says |= WANTS_LINE;
+        const WANTS_CHECKPOINT: u64 = 2;
+        let next_phase = (!is_done).then_some(phase + 1);
+        let mut status = if is_done { IS_DONE } else { 0 };
+        if matches!(&self.memory, Memory::Pages(pages) if pages.wants_checkpoint()) {
+            status |= WANTS_CHECKPOINT;
         }
-        let all = self.gather_at(says, next)?;
+        let all = self.gather_at(status, next_phase)?;
         if let Memory::Pages(pages) = &self.memory {
-            pages.wait_for_line()?;
-            if all.iter().any(|says| says & WANTS_LINE != 0) {
-                pages.engine.with(|core| core.lines.hurry());
+            pages.wait_for_checkpoint()?;
+            if all.iter().any(|status| status & WANTS_CHECKPOINT != 0) {
+                pages.engine.with(|core| core.checkpoints.request_early());
             }
         }
-        Ok(all.iter().all(|it| it & IS_DONE == says & IS_DONE))
+        Ok(all.iter().all(|it| it & IS_DONE == status & IS_DONE))
     }
 
-    fn gather_at<T: Plain>(&mut self, value: T, next: Option<u64>) -> Result<Vec<T>> {
+    fn gather_at<T: Plain>(&mut self, value: T, next_phase: Option<u64>) -> Result<Vec<T>> {
         const { assert!(size_of::<T>() > 0, "a value has bytes") };
-        let brought = self.meet(value.as_bytes(), next)?;
-        let values: Vec<T> = brought
+        let contributions = self.barrier_with(value.as_bytes(), next_phase)?;
+        let values: Vec<T> = contributions
             .chunks(size_of::<T>())
             .filter_map(|bytes| T::read_from_bytes(bytes).ok())
             .collect();
         if values.len() == self.count {
             Ok(values)
         } else {
-            Err(TeamError::Disagreement.into())
+            Err(TeamError::CollectiveMismatch.into())
         }
     }
 
-    fn meet(&mut self, bytes: &[u8], next: Option<u64>) -> Result<Vec<u8>> {
+    fn barrier_with(&mut self, bytes: &[u8], next_phase: Option<u64>) -> Result<Vec<u8>> {
         match &self.memory {
-            Memory::Pages(pages) => pages.meet((self.index, self.count), bytes, next),
-            Memory::Heap(phase) => phase.meet(bytes),
+            Memory::Pages(pages) => pages.barrier((self.index, self.count), bytes, next_phase),
+            Memory::Heap(phase) => phase.barrier(bytes),
             Memory::Threads(threads) => {
-                threads.told(match next {
+                threads.trace(match next_phase {
                     Some(_) => Event::EndPhase,
-                    None => Event::Meet,
+                    None => Event::Barrier,
                 });
-                threads.meet(bytes)
+                threads.barrier(bytes)
             }
         }
     }
@@ -408,15 +413,15 @@ impl<'t> Worker<'t> {
     /// before has written is seen. The number is the program's choice.
     ///
     /// # Errors
-    /// [`TeamError::NotInTransactions`] in a transactional team, whose programs use
+    /// [`TeamError::UnsupportedInTransactions`] in a transactional team, whose programs use
     /// [`atomically`](Self::atomically).
-    pub fn lock(&mut self, lock: u32) -> Result<Locked<'_, 't>> {
+    pub fn lock(&mut self, lock: u32) -> Result<LockGuard<'_, 't>> {
         match &self.memory {
             Memory::Pages(pages) => pages.lock(lock)?,
-            Memory::Heap(_) => return Err(TeamError::NotInTransactions("lock").into()),
+            Memory::Heap(_) => return Err(TeamError::UnsupportedInTransactions("lock").into()),
             Memory::Threads(threads) => threads.lock(lock)?,
         }
-        Ok(Locked { worker: self, lock })
+        Ok(LockGuard { worker: self, lock })
     }
 
     /// As [`lock`](Self::lock), without a guard: for languages that have none. The worker gives it back by
@@ -430,12 +435,12 @@ impl<'t> Worker<'t> {
     /// # Panics
     /// If no worker of this station has it.
     pub fn release(&mut self, lock: u32) {
-        drop(Locked { worker: self, lock });
+        drop(LockGuard { worker: self, lock });
     }
 
     /// As [`acquire`](Self::acquire), of a lock that is a word of the team's memory: returns `false`, and does nothing, unless
-    /// stations have that in [common](super::TeamOptions::common_memory). Recovery lines have such a lock as they have everything
-    /// in that memory. The worker gives it back by [`LockWord::give_back`].
+    /// stations have that in [common](super::TeamOptions::share_host_memory). Recovery lines have such a lock as they have everything
+    /// in that memory. The worker gives it back by [`LockWord::unlock`].
     pub fn acquire_word(&mut self, word: &LockWord) -> Result<bool> {
         match &self.memory {
             Memory::Pages(pages) => pages.lock_word(word),
@@ -445,9 +450,9 @@ impl<'t> Worker<'t> {
 
     /// Whether all stations of the team have the same memory.
     #[must_use]
-    pub fn has_common_memory(&self) -> bool {
+    pub fn shares_host_memory(&self) -> bool {
         match &self.memory {
-            Memory::Pages(pages) => pages.engine.common.get().is_some(),
+            Memory::Pages(pages) => pages.engine.host_memory.get().is_some(),
             Memory::Heap(_) | Memory::Threads(_) => false,
         }
     }
@@ -455,9 +460,9 @@ impl<'t> Worker<'t> {
     /// Whether there would be a recovery line if the phase ended now: so a program that must prepare itself for lines
     /// knows when to do it. At any but the first station it is `false`.
     #[must_use]
-    pub fn is_line_due(&self) -> bool {
+    pub fn checkpoint_due(&self) -> bool {
         match &self.memory {
-            Memory::Pages(pages) => pages.is_line_due(),
+            Memory::Pages(pages) => pages.checkpoint_due(),
             Memory::Heap(_) | Memory::Threads(_) => false,
         }
     }
@@ -487,25 +492,25 @@ impl<'t> Worker<'t> {
     pub fn atomically<R: FromBytes + IntoBytes + Immutable>(
         &mut self,
         lock: u32,
-        mut step: impl FnMut(&Worker<'_>) -> Result<R>,
+        mut section: impl FnMut(&Worker<'_>) -> Result<R>,
     ) -> Result<R> {
         match &self.memory {
             Memory::Pages(_) | Memory::Threads(_) => {
                 let locked = self.lock(lock)?;
                 match &locked.memory {
-                    Memory::Pages(pages) => pages.step(&locked, step),
-                    Memory::Threads(threads) => threads.step(|| step(&locked)),
+                    Memory::Pages(pages) => pages.atomic_section(&locked, section),
+                    Memory::Threads(threads) => threads.atomic_section(|| section(&locked)),
                     Memory::Heap(_) => unreachable!("it was another one"),
                 }
             }
-            Memory::Heap(phase) => phase.step(|memory| {
+            Memory::Heap(phase) => phase.atomic_section(|memory| {
                 let worker = Worker {
                     index: self.index,
                     count: self.count,
                     waits: memory.waits,
                     memory: Memory::Heap(memory),
                 };
-                let result = step(&worker);
+                let result = section(&worker);
                 let Memory::Heap(memory) = worker.memory else {
                     unreachable!("it was made of that")
                 };
@@ -517,7 +522,7 @@ impl<'t> Worker<'t> {
     /// Adds to a counter of the team, which begins at zero, and returns what it was before. It orders
     /// nothing else: what others have written is not seen by that. The number is the program's choice.
     pub fn fetch_add(&self, counter: u32, value: u64) -> Result<u64> {
-        self.changes_pages()?;
+        self.note_side_effect()?;
         match &self.memory {
             Memory::Pages(pages) => pages.fetch_add(counter, value),
             Memory::Heap(phase) => phase.fetch_add(counter, value),
@@ -539,12 +544,12 @@ fn locate<T: Plain>(region: Region<T>, range: &Range<usize>) -> Result<(u64, usi
 }
 
 /// A worker that has a lock, until this is dropped.
-pub struct Locked<'w, 't> {
+pub struct LockGuard<'w, 't> {
     worker: &'w mut Worker<'t>,
     lock: u32,
 }
 
-impl<'t> Deref for Locked<'_, 't> {
+impl<'t> Deref for LockGuard<'_, 't> {
     type Target = Worker<'t>;
 
     fn deref(&self) -> &Worker<'t> {
@@ -552,13 +557,13 @@ impl<'t> Deref for Locked<'_, 't> {
     }
 }
 
-impl DerefMut for Locked<'_, '_> {
+impl DerefMut for LockGuard<'_, '_> {
     fn deref_mut(&mut self) -> &mut Self::Target {
         self.worker
     }
 }
 
-impl Drop for Locked<'_, '_> {
+impl Drop for LockGuard<'_, '_> {
     fn drop(&mut self) {
         match &self.worker.memory {
             Memory::Pages(pages) => pages.unlock(self.lock),

@@ -8,67 +8,67 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use plurix_memory::ViewHandle;
 
 use super::super::TeamError;
-use super::super::trace::{Event, Teller, forget_work};
-use super::super::waits::WaitClock;
+use super::super::trace::{Event, TraceSink, discard_cpu_time};
+use super::super::wait_time::WaitClock;
 use crate::error::Result;
 
 /// A worker looks so often whether a barrier has opened before it sleeps: some 20 µs.
-const LOOKS: u32 = 10_000;
+const BARRIER_SPINS: u32 = 10_000;
 
 /// What such a worker has.
-pub(in super::super) struct OnThreads<'t> {
+pub(in super::super) struct ThreadBackend<'t> {
     pub(in super::super) view: ViewHandle,
-    pub(in super::super) room: &'t Room,
+    pub(in super::super) sync: &'t ThreadSync,
     pub(in super::super) worker: usize,
     pub(in super::super) waits: WaitClock<'t>,
     /// Steps exclude each other whatever their numbers, as some region is transactional.
-    pub(in super::super) steps_alone: bool,
+    pub(in super::super) serialize_sections: bool,
     /// Who is told what it does.
-    pub(in super::super) tell: Option<Teller<'t>>,
+    pub(in super::super) sink: Option<TraceSink<'t>>,
 }
 
 /// Where the threads meet.
-pub(in super::super) struct Room {
+pub(in super::super) struct ThreadSync {
     workers: usize,
     /// Barriers that have opened.
-    opened: AtomicU64,
+    generation: AtomicU64,
     state: Mutex<State>,
     changed: Condvar,
-    step: Mutex<()>,
+    section_lock: Mutex<()>,
 }
 
 #[derive(Default)]
 struct State {
     arrived: usize,
     /// What each worker brings.
-    brings: Vec<Vec<u8>>,
+    contributions: Vec<Vec<u8>>,
     /// What all have brought to the last barrier, one after the other.
-    brought: Arc<Vec<u8>>,
+    gathered: Arc<Vec<u8>>,
     locked: HashSet<u32>,
     flags: HashMap<u32, u64>,
     counters: HashMap<u32, u64>,
     has_failed: bool,
 }
 
-impl Room {
+impl ThreadSync {
     pub(in super::super) fn new(workers: usize) -> Self {
-        let brings = vec![Vec::new(); workers];
+        let contributions = vec![Vec::new(); workers];
         Self {
             workers,
-            opened: AtomicU64::new(0),
+            generation: AtomicU64::new(0),
             state: Mutex::new(State {
-                brings,
+                contributions,
                 ..State::default()
             }),
             changed: Condvar::new(),
-            step: Mutex::default(),
+            section_lock: Mutex::default(),
         }
     }
 
     /// A worker has failed, for whom the others must not wait.
     pub(in super::super) fn fail(&self) {
         self.state().has_failed = true;
-        self.opened.fetch_add(1, Ordering::Release);
+        self.generation.fetch_add(1, Ordering::Release);
         self.changed.notify_all();
     }
 
@@ -76,13 +76,13 @@ impl Room {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn wait(&self, mut is_over: impl FnMut(&mut State) -> bool) -> Result<(), TeamError> {
+    fn wait(&self, mut condition: impl FnMut(&mut State) -> bool) -> Result<(), TeamError> {
         let mut state = self.state();
         loop {
             if state.has_failed {
                 return Err(TeamError::WorkerFailed);
             }
-            if is_over(&mut state) {
+            if condition(&mut state) {
                 return Ok(());
             }
             let woken = self.changed.wait(state);
@@ -91,95 +91,101 @@ impl Room {
     }
 }
 
-impl OnThreads<'_> {
+impl ThreadBackend<'_> {
     /// Tells what this worker does, if anybody wants to hear it.
-    pub(super) fn told(&self, event: Event) {
-        if let Some(tell) = self.tell {
-            tell(self.worker, event);
+    pub(super) fn trace(&self, event: Event) {
+        if let Some(sink) = self.sink {
+            sink(self.worker, event);
         }
     }
 
     /// The worker goes on with its program, after it has had to do with others.
-    fn goes_on(&self) {
-        if self.tell.is_some() {
-            forget_work();
+    fn end_sync(&self) {
+        if self.sink.is_some() {
+            discard_cpu_time();
         }
     }
 
     /// Takes a step.
-    pub(super) fn step<R>(&self, step: impl FnOnce() -> R) -> R {
-        let alone = self.steps_alone.then(|| self.room.step.lock());
-        let _alone = alone.map(|alone| alone.unwrap_or_else(PoisonError::into_inner));
-        step()
+    pub(super) fn atomic_section<R>(&self, atomic_section: impl FnOnce() -> R) -> R {
+        let guard = self
+            .serialize_sections
+            .then(|| self.sync.section_lock.lock());
+        let _guard = guard.map(|guard| guard.unwrap_or_else(PoisonError::into_inner));
+        atomic_section()
     }
 
-    /// Waits until `is_over`; that time counts as waited.
-    fn wait(&self, is_over: impl FnMut(&mut State) -> bool) -> Result<()> {
+    /// Waits until `condition`; that time counts as waited.
+    fn wait(&self, condition: impl FnMut(&mut State) -> bool) -> Result<()> {
         self.waits.start();
-        self.room.wait(is_over)?;
+        self.sync.wait(condition)?;
         self.waits.stop();
-        self.goes_on();
+        self.end_sync();
         Ok(())
     }
 
     /// Comes to a barrier and brings some bytes; returns what all have brought, one after the other.
-    pub(super) fn meet(&self, bytes: &[u8]) -> Result<Vec<u8>> {
-        let room = self.room;
-        let before = room.opened.load(Ordering::Acquire);
+    pub(super) fn barrier(&self, bytes: &[u8]) -> Result<Vec<u8>> {
+        let sync = self.sync;
+        let before = sync.generation.load(Ordering::Acquire);
         self.waits.start();
-        let mut state = room.state();
-        state.brings[self.worker] = bytes.to_vec();
+        let mut state = sync.state();
+        state.contributions[self.worker] = bytes.to_vec();
         state.arrived += 1;
-        if state.arrived == room.workers {
+        if state.arrived == sync.workers {
             state.arrived = 0;
-            state.brought = Arc::new(state.brings.concat());
-            room.opened.fetch_add(1, Ordering::Release);
-            room.changed.notify_all();
+            state.gathered = Arc::new(state.contributions.concat());
+            sync.generation.fetch_add(1, Ordering::Release);
+            sync.changed.notify_all();
         }
         drop(state);
-        let has_opened = || room.opened.load(Ordering::Acquire) > before;
+        let is_released = || sync.generation.load(Ordering::Acquire) > before;
         // Whoever is recorded works only for the program.
-        let mut looks = 0..if self.tell.is_none() { LOOKS } else { 0 };
-        while !has_opened() && looks.next().is_some() {
+        let mut spins = 0..if self.sink.is_none() {
+            BARRIER_SPINS
+        } else {
+            0
+        };
+        while !is_released() && spins.next().is_some() {
             hint::spin_loop();
         }
-        room.wait(|_| has_opened())?;
+        sync.wait(|_| is_released())?;
         self.waits.stop();
-        let brought = Arc::clone(&room.state().brought);
-        self.goes_on();
-        Ok(brought.to_vec())
+        let gathered = Arc::clone(&sync.state().gathered);
+        self.end_sync();
+        Ok(gathered.to_vec())
     }
 
     pub(super) fn lock(&self, lock: u32) -> Result<()> {
-        self.told(Event::Lock(lock));
+        self.trace(Event::Lock(lock));
         self.wait(|state| state.locked.insert(lock))
     }
 
     pub(super) fn unlock(&self, lock: u32) {
-        self.told(Event::Unlock(lock));
-        self.room.state().locked.remove(&lock);
-        self.room.changed.notify_all();
-        self.goes_on();
+        self.trace(Event::Unlock(lock));
+        self.sync.state().locked.remove(&lock);
+        self.sync.changed.notify_all();
+        self.end_sync();
     }
 
-    pub(super) fn raise(&self, flag: u32, value: u64) {
-        self.told(Event::Raise(flag, value));
-        let mut state = self.room.state();
-        let now = state.flags.entry(flag).or_default();
-        *now = value.max(*now);
-        self.room.changed.notify_all();
-        self.goes_on();
+    pub(super) fn set_flag(&self, flag: u32, value: u64) {
+        self.trace(Event::SetFlag(flag, value));
+        let mut state = self.sync.state();
+        let current = state.flags.entry(flag).or_default();
+        *current = value.max(*current);
+        self.sync.changed.notify_all();
+        self.end_sync();
     }
 
-    pub(super) fn wait_raised(&self, flag: u32, least: u64) -> Result<()> {
-        self.told(Event::Await(flag, least));
-        self.wait(|state| state.flags.get(&flag).copied().unwrap_or(0) >= least)
+    pub(super) fn wait_flag(&self, flag: u32, min_value: u64) -> Result<()> {
+        self.trace(Event::WaitFlag(flag, min_value));
+        self.wait(|state| state.flags.get(&flag).copied().unwrap_or(0) >= min_value)
     }
 
     pub(super) fn fetch_add(&self, counter: u32, value: u64) -> u64 {
-        self.told(Event::Count(counter, value));
-        let mut state = self.room.state();
-        let now = state.counters.entry(counter).or_default();
-        std::mem::replace(now, now.wrapping_add(value))
+        self.trace(Event::FetchAdd(counter, value));
+        let mut state = self.sync.state();
+        let current = state.counters.entry(counter).or_default();
+        std::mem::replace(current, current.wrapping_add(value))
     }
 }

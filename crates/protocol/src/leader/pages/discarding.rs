@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use plurix_wire::message::PageRun;
+use plurix_wire::message::PageRange;
 use plurix_wire::{CommitNumber, PageBytes, PageNumber};
 
 use super::{CHUNK_PAGES, PageTable, page_at, zeros};
@@ -14,28 +14,28 @@ pub(super) fn is_discarded(bytes: &Arc<PageBytes>) -> bool {
 }
 
 impl PageTable {
-    /// The pages of `run` that were written and not discarded since, in ascending order. A page
+    /// The pages of `range` that were written and not discarded since, in ascending order. A page
     /// that is only on disk is included in any case.
-    pub(crate) fn in_use(&self, run: PageRun) -> impl Iterator<Item = PageNumber> {
-        let first = run.first.0 as usize;
-        let end = first + run.count as usize;
-        let mut stored = self.disk.stored.from(run.first).peekable();
+    pub(crate) fn in_use(&self, range: PageRange) -> impl Iterator<Item = PageNumber> {
+        let first = range.first.0 as usize;
+        let end = first + range.count as usize;
+        let mut stored = self.disk.stored.iter_from(range.first).peekable();
         let chunks = (first / CHUNK_PAGES..end.div_ceil(CHUNK_PAGES)).filter(move |chunk| {
-            let of = |page: &PageNumber| page.0 as usize / CHUNK_PAGES;
-            while stored.next_if(|page| of(page) < *chunk).is_some() {}
-            stored.peek().is_some_and(|page| of(page) == *chunk)
+            let chunk_of = |page: &PageNumber| page.0 as usize / CHUNK_PAGES;
+            while stored.next_if(|page| chunk_of(page) < *chunk).is_some() {}
+            stored.peek().is_some_and(|page| chunk_of(page) == *chunk)
                 || self.chunks.get(*chunk).is_some_and(Option::is_some)
         });
-        let places = chunks.flat_map(move |chunk| {
+        let indices = chunks.flat_map(move |chunk| {
             first.max(chunk * CHUNK_PAGES)..end.min((chunk + 1) * CHUNK_PAGES)
         });
-        places.map(page_at).filter(|page| {
-            let image = self.get(*page).map(|entry| &entry.image);
-            match image.and_then(|image| image.bytes.as_ref()) {
-                Some(bytes) => !is_discarded(bytes) || self.keepers.contains(*page),
+        indices.map(page_at).filter(|page| {
+            let frame = self.get(*page).map(|entry| &entry.frame);
+            match frame.and_then(|frame| frame.bytes.as_ref()) {
+                Some(bytes) => !is_discarded(bytes) || self.owners.contains(*page),
                 None => {
                     self.disk.stored.contains(*page)
-                        || image.is_some_and(|image| !image.redo.is_empty())
+                        || frame.is_some_and(|frame| !frame.redo.is_empty())
                 }
             }
         })

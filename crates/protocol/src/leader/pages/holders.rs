@@ -3,7 +3,7 @@
 use plurix_wire::PageNumber;
 
 use super::{PageTable, Slot};
-use crate::fingerprint::Unordered;
+use crate::state_hash::Unordered;
 
 /// The members that hold a copy of one page.
 pub(super) type Holders = Unordered<Vec<Slot>>;
@@ -15,12 +15,12 @@ impl PageTable {
     }
 
     /// A member that had no copy of `page` has one now.
-    pub(crate) fn hold(&mut self, page: PageNumber, slot: Slot) {
+    pub(crate) fn add_holder(&mut self, page: PageNumber, slot: Slot) {
         self.entry(page).holders.0.push(slot);
     }
 
     /// A member has no copy of `page` any more.
-    pub(crate) fn release(&mut self, page: PageNumber, slot: Slot) {
+    pub(crate) fn remove_holder(&mut self, page: PageNumber, slot: Slot) {
         let holders = &mut self.entry(page).holders.0;
         holders.retain(|holder| *holder != slot);
         if holders.is_empty() {

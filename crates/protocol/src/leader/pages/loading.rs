@@ -1,4 +1,4 @@
-//! Loading: pages on their way from disk, or from the [station](super::keepers) that has their newest bytes, and who
+//! Loading: pages on their way from disk, or from the [station](super::owners) that has their newest bytes, and who
 //! waits for them.
 //!
 //! ```text
@@ -28,20 +28,20 @@ pub(crate) enum Waiter {
     /// A commit that has waited for the token.
     Token,
     /// Whoever uses it next.
-    Nobody,
+    Prefetch,
     /// The running checkpoint. It alone is no reason to have the page in memory.
     Checkpoint,
 }
 
 /// Pages on their way.
 #[derive(Debug, Clone, Default, Hash)]
-pub(super) struct Loading {
+pub(super) struct PendingLoads {
     waiters: BTreeMap<PageNumber, Vec<Waiter>>,
     /// Those that the driver has not been told of.
-    unsaid: VecDeque<PageNumber>,
+    unissued: VecDeque<PageNumber>,
 }
 
-impl Loading {
+impl PendingLoads {
     pub(super) fn is_empty(&self) -> bool {
         self.waiters.is_empty()
     }
@@ -51,14 +51,14 @@ impl Loading {
     }
 
     /// Somebody waits for a page, which is on disk.
-    pub(super) fn ask(&mut self, page: PageNumber, waiter: Waiter) {
-        if self.wait(page, waiter) {
-            self.unsaid.push_back(page);
+    pub(super) fn request_read(&mut self, page: PageNumber, waiter: Waiter) {
+        if self.add_waiter(page, waiter) {
+            self.unissued.push_back(page);
         }
     }
 
     /// Somebody waits for a page; returns whether it is the first.
-    fn wait(&mut self, page: PageNumber, waiter: Waiter) -> bool {
+    fn add_waiter(&mut self, page: PageNumber, waiter: Waiter) -> bool {
         let waiters = self.waiters.entry(page).or_default();
         let is_first = waiters.is_empty();
         if !waiters.contains(&waiter) {
@@ -68,7 +68,7 @@ impl Loading {
     }
 
     /// A page is here; returns who waits for it.
-    pub(super) fn arrived(&mut self, page: PageNumber) -> Vec<Waiter> {
+    pub(super) fn take_waiters(&mut self, page: PageNumber) -> Vec<Waiter> {
         self.waiters.remove(&page).unwrap_or_default()
     }
 }
@@ -82,59 +82,62 @@ impl PageTable {
     ) -> usize {
         let mut count = 0;
         for page in pages {
-            if self.keepers.contains(page) {
-                if self.loading.wait(page, waiter) {
+            if self.owners.contains(page) {
+                if self.loading.add_waiter(page, waiter) {
                     self.recall(page);
                 }
                 count += 1;
             } else if self.is_on_disk(page) {
-                self.loading.ask(page, waiter);
+                self.loading.request_read(page, waiter);
                 count += 1;
             }
         }
         count
     }
 
-    /// Asks for up to `most` of the pages that are on disk, from page `first` on, while there is room for
+    /// Asks for up to `limit` of the pages that are on disk, from page `first` on, while there is room for
     /// them; returns where to go on. Those asked for before come first.
-    pub(crate) fn preload(&mut self, first: PageNumber, most: usize) -> Option<PageNumber> {
+    pub(crate) fn preload(&mut self, first: PageNumber, limit: usize) -> Option<PageNumber> {
         if !self.loading.is_empty() {
             return Some(first);
         }
-        let room = self.residents.most.saturating_sub(self.residents.count);
-        let pages = self.disk.stored.from(first);
+        let free_frames = self
+            .resident_set
+            .limit
+            .saturating_sub(self.resident_set.count);
+        let pages = self.disk.stored.iter_from(first);
         let next = pages.filter(|page| self.is_on_disk(*page));
-        let next: Vec<_> = next.take(room.min(most)).collect();
-        self.load(next.iter().copied(), Waiter::Nobody);
+        let next: Vec<_> = next.take(free_frames.min(limit)).collect();
+        self.load(next.iter().copied(), Waiter::Prefetch);
         next.last().copied()
     }
 
     /// The next page that the driver is to load.
     pub(crate) fn next_load(&mut self) -> Option<PageNumber> {
-        self.loading.unsaid.pop_front()
+        self.loading.unissued.pop_front()
     }
 
     /// Whether there is a [`next_load`](Self::next_load).
-    pub(crate) fn wants_load(&self) -> bool {
-        !self.loading.unsaid.is_empty()
+    pub(crate) fn has_next_load(&self) -> bool {
+        !self.loading.unissued.is_empty()
     }
 
     /// A checkpoint holds `bytes` of `page`, which was asked for; returns who waits for it.
-    pub(crate) fn loaded(&mut self, page: PageNumber, bytes: Arc<PageBytes>) -> Vec<Waiter> {
+    pub(crate) fn on_loaded(&mut self, page: PageNumber, bytes: Arc<PageBytes>) -> Vec<Waiter> {
         let Some(waiters) = self.loading.waiters.remove(&page) else {
             return Vec::new();
         };
-        let bytes = self.with_log(page, Some(bytes));
+        let bytes = self.apply_redo(page, Some(bytes));
         let bytes = bytes.expect("what is on disk has bytes");
         let is_replaced = !self.is_on_disk(page);
-        if !is_replaced || self.freezing.has_changed(page) {
-            self.freezing.save(page, &bytes);
+        if !is_replaced || self.checkpoint.is_dirty(page) {
+            self.checkpoint.save(page, &bytes);
         }
         if is_replaced {
             // By a recovery line.
-            let image = &mut self.entry(page).image;
-            let mut redo = std::mem::take(&mut image.redo);
-            self.disk.redo.forget(&mut redo);
+            let frame = &mut self.entry(page).frame;
+            let mut redo = std::mem::take(&mut frame.redo);
+            self.disk.redo.release(&mut redo);
         } else if waiters.iter().any(|waiter| *waiter != Waiter::Checkpoint) {
             self.install(page, bytes);
         }

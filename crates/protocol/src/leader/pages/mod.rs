@@ -5,9 +5,9 @@
 //! |---|---|
 //! | `validation` | Which lines were written after a snapshot? |
 //! | `holders` | Who has a copy? |
-//! | `images` | What are the bytes, in memory or on disk? |
+//! | `frames` | What are the bytes, in memory or on disk? |
 //! | `loading` | Which pages are on their way from disk, and for whom? |
-//! | `keepers` | Which pages have their newest bytes at a station? |
+//! | `owners` | Which pages have their newest bytes at a station? |
 //! | `eviction` | Which page leaves memory? |
 //! | `discarding` | Which pages were reset to zeros, and take no memory? |
 //! | `freezing` | What does the running checkpoint still need? |
@@ -15,15 +15,15 @@
 //! Of a page that came with the checkpoint a leader started from, the cut counts as the commit that wrote
 //! it.
 
+mod cache_line_writers;
+mod copy_on_write;
 mod discarding;
 mod eviction;
-mod freezing;
+mod frame_pool;
+mod frames;
 mod holders;
-mod images;
-mod keepers;
-mod line_writers;
 mod loading;
-mod spare_images;
+mod owners;
 #[cfg(test)]
 mod tests;
 mod validation;
@@ -31,20 +31,20 @@ mod validation;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use plurix_wire::redo::Redo;
-use plurix_wire::{CommitNumber, LineMask, PAGE_BYTES, PageBytes, PageNumber, WriteSet};
+use plurix_wire::redo::RedoBuffer;
+use plurix_wire::{CacheLineMask, CommitNumber, PAGE_BYTES, PageBytes, PageNumber, WriteSet};
 
 use super::settings::Settings;
 use crate::page_set::PageSet;
-use eviction::Residents;
-use freezing::Freezing;
+use cache_line_writers::CacheLineWriters;
+use copy_on_write::CheckpointPages;
+use eviction::ResidentSet;
+pub(crate) use frame_pool::FramePool;
+use frames::{Frame, OnDisk};
 use holders::Holders;
-use images::{Image, OnDisk};
-use keepers::Keepers;
-use line_writers::LineWriters;
-use loading::Loading;
+use loading::PendingLoads;
 pub(crate) use loading::Waiter;
-pub(crate) use spare_images::SpareImages;
+use owners::Owners;
 use validation::LastWrite;
 
 /// Index of a member in the leader's table; small, reused after the member left.
@@ -55,7 +55,7 @@ const CHUNK_PAGES: usize = 512;
 /// What the leader knows of one page.
 #[derive(Debug, Clone, Default, Hash)]
 struct Entry {
-    image: Image,
+    frame: Frame,
     last_write: LastWrite,
     holders: Holders,
 }
@@ -64,19 +64,19 @@ struct Entry {
 #[derive(Debug, Clone)]
 pub(crate) struct PageTable {
     chunks: Vec<Option<Box<[Entry; CHUNK_PAGES]>>>,
-    line_writers: LineWriters,
+    cache_line_writers: CacheLineWriters,
     /// Pages of the heap.
-    limit: u64,
+    page_count: u64,
     written: u64,
     /// Images that discards have released since memory was last returned to the system.
     pub(crate) discarded: u64,
     /// The cut of the checkpoint that the leader started from.
     base: CommitNumber,
     disk: OnDisk,
-    loading: Loading,
-    keepers: Keepers,
-    residents: Residents,
-    pub(crate) freezing: Freezing,
+    loading: PendingLoads,
+    owners: Owners,
+    resident_set: ResidentSet,
+    pub(crate) checkpoint: CheckpointPages,
 }
 
 impl PageTable {
@@ -84,22 +84,22 @@ impl PageTable {
     pub(crate) fn new(settings: &Settings) -> Self {
         Self {
             chunks: Vec::new(),
-            line_writers: LineWriters::new(settings.recent_pages),
-            limit: settings.heap_bytes / PAGE_BYTES as u64,
+            cache_line_writers: CacheLineWriters::new(settings.recent_pages),
+            page_count: settings.heap_bytes / PAGE_BYTES as u64,
             written: 0,
             discarded: 0,
             base: CommitNumber(0),
             disk: OnDisk {
                 stored: PageSet::default(),
-                redo: Redo::new(settings.redo_bytes_max),
+                redo: RedoBuffer::new(settings.redo_bytes_max),
             },
-            loading: Loading::default(),
-            keepers: Keepers::default(),
-            residents: Residents {
-                most: settings.resident_pages_max,
-                ..Residents::default()
+            loading: PendingLoads::default(),
+            owners: Owners::default(),
+            resident_set: ResidentSet {
+                limit: settings.resident_pages_max,
+                ..ResidentSet::default()
             },
-            freezing: Freezing::default(),
+            checkpoint: CheckpointPages::default(),
         }
     }
 
@@ -124,14 +124,14 @@ impl PageTable {
         let stored = &mut self.disk.stored;
         *stored = pages.into_iter().collect();
         (self.base, self.written) = (base, stored.len());
-        u32::try_from(self.limit).map_or(true, |limit| {
-            stored.from(PageNumber(limit)).next().is_none()
+        u32::try_from(self.page_count).map_or(true, |limit| {
+            stored.iter_from(PageNumber(limit)).next().is_none()
         })
     }
 
     /// Whether the heap has this page.
     pub(crate) fn contains(&self, page: PageNumber) -> bool {
-        u64::from(page.0) < self.limit
+        u64::from(page.0) < self.page_count
     }
 
     /// Pages that were ever written.
@@ -157,7 +157,7 @@ impl PageTable {
             Box::new(std::array::from_fn(|index| {
                 let page = page_at(chunk * CHUNK_PAGES + index);
                 Entry {
-                    last_write: disk.first_write(page, base),
+                    last_write: disk.initial_write(page, base),
                     ..Entry::default()
                 }
             }))
@@ -168,7 +168,7 @@ impl PageTable {
     fn last_write(&self, page: PageNumber) -> LastWrite {
         match self.get(page) {
             Some(entry) => entry.last_write,
-            None => self.disk.first_write(page, self.base),
+            None => self.disk.initial_write(page, self.base),
         }
     }
 
@@ -177,29 +177,29 @@ impl PageTable {
     pub(crate) fn apply(&mut self, number: CommitNumber, writes: &WriteSet, undo: &mut Vec<u8>) {
         for section in writes.sections() {
             let page = section.page();
-            let (lines, is_fresh) = self.make_recent(page);
-            if self.entry(page).image.bytes.is_none() {
+            let (lines, is_fresh) = self.track_cache_lines(page);
+            if self.entry(page).frame.bytes.is_none() {
                 self.touch(page);
             }
-            self.keep_for_cut(page);
+            self.preserve_for_checkpoint(page);
             let Entry {
-                image, last_write, ..
+                frame, last_write, ..
             } = self.entry(page);
             let previous = std::mem::replace(&mut last_write.number, number);
             assert!(previous < number, "commits must be applied in order");
             undo.extend_from_slice(&previous.0.to_le_bytes());
-            let is_new = image.bytes.is_none();
-            let bytes = Arc::make_mut(image.bytes.get_or_insert_with(zeros));
-            for run in section.runs() {
+            let is_new = frame.bytes.is_none();
+            let bytes = Arc::make_mut(frame.bytes.get_or_insert_with(zeros));
+            for run in section.extents() {
                 let at = usize::from(run.offset);
                 let bytes = &mut bytes[at..at + run.bytes.len()];
                 undo.extend_from_slice(bytes);
                 bytes.copy_from_slice(run.bytes);
             }
-            self.created(is_new);
-            let floor = is_fresh.then_some(previous);
-            self.line_writers
-                .record(lines, floor, section.lines(), number);
+            self.count_new_page(is_new);
+            let baseline = is_fresh.then_some(previous);
+            self.cache_line_writers
+                .record(lines, baseline, section.cache_lines(), number);
         }
     }
 
@@ -215,21 +215,21 @@ impl PageTable {
         for section in writes.sections() {
             let page = section.page();
             // There is no checkpoint under way whose bytes could be lost.
-            self.freezing.changes(page);
+            self.checkpoint.mark_dirty(page);
             let entry = self.entry(page);
             entry.last_write.number = number;
-            let mut redo = entry.image.redo;
-            if entry.image.bytes.is_none() && self.disk.redo.push(&mut redo, &section) {
-                let known = std::mem::replace(&mut self.entry(page).image.redo, redo);
+            let mut redo = entry.frame.redo;
+            if entry.frame.bytes.is_none() && self.disk.redo.push(&mut redo, &section) {
+                let known = std::mem::replace(&mut self.entry(page).frame.redo, redo);
                 let is_new = known.is_empty() && !self.disk.stored.contains(page);
                 self.written += u64::from(is_new);
                 continue;
             }
-            self.bring(page, &mut read)?;
-            let image = &mut self.entry(page).image;
-            let is_new = image.bytes.is_none();
-            section.apply(Arc::make_mut(image.bytes.get_or_insert_with(zeros)));
-            self.created(is_new);
+            self.load_blocking(page, &mut read)?;
+            let frame = &mut self.entry(page).frame;
+            let is_new = frame.bytes.is_none();
+            section.apply(Arc::make_mut(frame.bytes.get_or_insert_with(zeros)));
+            self.count_new_page(is_new);
         }
         Ok(())
     }
@@ -242,34 +242,35 @@ impl PageTable {
         page: PageNumber,
         bytes: Arc<PageBytes>,
     ) -> Option<Arc<PageBytes>> {
-        self.keep_for_cut(page);
-        self.forget_keeper(page);
+        self.preserve_for_checkpoint(page);
+        self.clear_owner(page);
         let is_loading = self.loading.contains(page);
         let Entry {
-            image, last_write, ..
+            frame, last_write, ..
         } = self.entry(page);
         last_write.number = number;
-        let lines = last_write.lines;
-        *image.is_used = true;
-        let mut redo = image.redo;
-        let replaced = image.bytes.replace(bytes);
+        let lines = last_write.tracking_slot;
+        *frame.is_referenced = true;
+        let mut redo = frame.redo;
+        let replaced = frame.bytes.replace(bytes);
         let was_absent = replaced.is_none();
         let was_written = !was_absent || !redo.is_empty() || self.disk.stored.contains(page);
         if !is_loading {
-            self.disk.redo.forget(&mut redo);
-            self.entry(page).image.redo = redo;
+            self.disk.redo.release(&mut redo);
+            self.entry(page).frame.redo = redo;
         }
-        self.residents.count += usize::from(was_absent);
+        self.resident_set.count += usize::from(was_absent);
         self.written += u64::from(!was_written);
         if let Some(lines) = lines {
-            self.line_writers.record(lines, None, LineMask::ALL, number);
+            self.cache_line_writers
+                .record(lines, None, CacheLineMask::ALL, number);
         }
         replaced
     }
 
-    fn created(&mut self, is_new: bool) {
+    fn count_new_page(&mut self, is_new: bool) {
         self.written += u64::from(is_new);
-        self.residents.count += usize::from(is_new);
+        self.resident_set.count += usize::from(is_new);
     }
 }
 
@@ -278,26 +279,26 @@ impl Hash for PageTable {
     fn hash<H: Hasher>(&self, state: &mut H) {
         let Self {
             chunks,
-            line_writers,
-            limit: _,
+            cache_line_writers,
+            page_count: _,
             written: _,
             discarded: _,
             base,
             disk,
             loading,
-            keepers,
-            residents: _,
-            freezing,
+            owners,
+            resident_set: _,
+            checkpoint,
         } = self;
-        (&disk.stored, base, loading, keepers, freezing, &disk.redo).hash(state);
+        (&disk.stored, base, loading, owners, checkpoint, &disk.redo).hash(state);
         for (at, chunk) in chunks.iter().enumerate() {
             for (index, entry) in chunk.iter().flat_map(|chunk| chunk.iter().enumerate()) {
-                if !entry.image.is_as_stored() || !entry.holders.is_empty() {
+                if !entry.frame.is_untouched() || !entry.holders.is_empty() {
                     (at, index, entry).hash(state);
                 }
             }
         }
-        line_writers.hash(state);
+        cache_line_writers.hash(state);
     }
 }
 
@@ -312,6 +313,6 @@ fn position(page: PageNumber) -> (usize, usize) {
 }
 
 /// The page at a place in the table.
-fn page_at(place: usize) -> PageNumber {
-    PageNumber(place as u32)
+fn page_at(index: usize) -> PageNumber {
+    PageNumber(index as u32)
 }

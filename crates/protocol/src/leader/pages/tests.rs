@@ -3,29 +3,35 @@
 use std::convert::Infallible;
 
 use plurix_wire::Durability;
-use plurix_wire::message::PageLines;
+use plurix_wire::message::PageCacheLines;
 use proptest::prelude::*;
 
 use super::*;
-use crate::leader::pipeline::Seen;
+use crate::leader::pipeline::OwnCommits;
 
 fn table(recent: usize) -> PageTable {
     PageTable::in_memory(1 << 20, recent)
 }
 
 fn write(page: u32, offset: usize, bytes: &[u8]) -> WriteSet {
-    WriteSet::of(PageNumber(page), offset, bytes)
+    WriteSet::single(PageNumber(page), offset, bytes)
 }
 
 /// Of these lines of a page, those that a commit after `snapshot` may have written.
-fn conflict(pages: &PageTable, page: u32, lines: u64, snapshot: u64, seen: &Seen) -> u64 {
-    let reads = [PageLines::new(PageNumber(page), LineMask(lines))];
-    let found = pages.conflict(&reads, CommitNumber(snapshot), seen);
-    found.map_or(0, |found| found.lines.0)
+fn conflict(
+    pages: &PageTable,
+    page: u32,
+    lines: u64,
+    snapshot: u64,
+    own_commits: &OwnCommits,
+) -> u64 {
+    let reads = [PageCacheLines::new(PageNumber(page), CacheLineMask(lines))];
+    let found = pages.conflict(&reads, CommitNumber(snapshot), own_commits);
+    found.map_or(0, |found| found.cache_lines.0)
 }
 
 #[test]
-fn only_lines_written_after_the_snapshot_conflict() {
+fn only_cache_lines_written_after_snapshot_conflict() {
     let mut pages = table(4);
     pages.apply(CommitNumber(1), &write(1, 0, b"a"), &mut Vec::new());
     pages.apply(CommitNumber(2), &write(1, 64, b"b"), &mut Vec::new());
@@ -35,18 +41,18 @@ fn only_lines_written_after_the_snapshot_conflict() {
         (1, 0b11, 2, 0),
         (2, 0b11, 0, 0),
     ] {
-        let found = conflict(&pages, page, lines, snapshot, &Seen::default());
+        let found = conflict(&pages, page, lines, snapshot, &OwnCommits::default());
         assert_eq!(found, expected, "{lines:b} of {page} since {snapshot}");
     }
 }
 
 #[test]
-fn a_forgotten_page_conflicts_as_a_whole_and_never_too_little() {
+fn untracked_page_conflicts_conservatively() {
     let mut pages = table(1);
     pages.apply(CommitNumber(1), &write(1, 0, b"a"), &mut Vec::new());
     pages.apply(CommitNumber(2), &write(2, 0, b"b"), &mut Vec::new());
     let conflicts = |pages: &PageTable, lines, snapshot| {
-        conflict(pages, 1, lines, snapshot, &Seen::default()) != 0
+        conflict(pages, 1, lines, snapshot, &OwnCommits::default()) != 0
     };
     assert!(conflicts(&pages, 0b10, 0));
     assert!(!conflicts(&pages, 0b10, 1));
@@ -56,38 +62,38 @@ fn a_forgotten_page_conflicts_as_a_whole_and_never_too_little() {
 }
 
 #[test]
-fn a_line_that_somebody_else_may_have_written_is_not_seen() {
+fn own_commit_does_not_hide_possible_foreign_write() {
     let mut pages = table(1);
-    let mut seen = Seen::default();
-    seen.push(CommitNumber(2), 8);
+    let mut own_commits = OwnCommits::default();
+    own_commits.push(CommitNumber(2), 8);
     pages.apply(CommitNumber(1), &write(1, 0, b"a"), &mut Vec::new());
     pages.apply(CommitNumber(2), &write(1, 64, b"b"), &mut Vec::new());
-    assert_eq!(conflict(&pages, 1, 0b10, 0, &seen), 0);
-    assert_ne!(conflict(&pages, 1, 0b11, 0, &seen), 0);
+    assert_eq!(conflict(&pages, 1, 0b10, 0, &own_commits), 0);
+    assert_ne!(conflict(&pages, 1, 0b11, 0, &own_commits), 0);
     // The page is forgotten: that commit 2 wrote it last says nothing of its lines any more.
     pages.apply(CommitNumber(3), &write(2, 0, b"c"), &mut Vec::new());
     pages.apply(CommitNumber(4), &write(1, 128, b"d"), &mut Vec::new());
-    assert_ne!(conflict(&pages, 1, 0b10, 0, &seen), 0);
+    assert_ne!(conflict(&pages, 1, 0b10, 0, &own_commits), 0);
 }
 
 #[test]
-fn undo_holds_the_version_and_the_bytes_before() {
+fn undo_holds_previous_version_and_bytes() {
     let mut pages = table(4);
     pages.apply(CommitNumber(7), &write(1, 10, b"old"), &mut Vec::new());
     let mut undo = Vec::new();
     pages.apply(CommitNumber(8), &write(1, 11, b"ew"), &mut undo);
     assert_eq!(undo, [&7u64.to_le_bytes()[..], b"ld"].concat());
-    assert_eq!(&pages.image(PageNumber(1)).unwrap()[10..13], b"oew");
+    assert_eq!(&pages.contents(PageNumber(1)).unwrap()[10..13], b"oew");
 }
 
 const PAGES: u32 = 8;
 
 /// What the checkpoint holds: each byte is the page's number.
-fn numbered(page: PageNumber) -> Arc<PageBytes> {
+fn numbered_page(page: PageNumber) -> Arc<PageBytes> {
     Arc::new([page.0 as u8; PAGE_BYTES])
 }
 
-fn started(redo_bytes_max: usize) -> PageTable {
+fn table_from_checkpoint(redo_bytes_max: usize) -> PageTable {
     let settings = Settings {
         redo_bytes_max,
         ..Settings::new(1 << 20, Durability::Memory)
@@ -99,7 +105,7 @@ fn started(redo_bytes_max: usize) -> PageTable {
 }
 
 fn replay(pages: &mut PageTable, number: u64, writes: &WriteSet) {
-    let read = |page| Ok::<_, Infallible>(numbered(page));
+    let read = |page| Ok::<_, Infallible>(numbered_page(page));
     let replayed = pages.replay(CommitNumber(number), writes, read);
     replayed.expect("it can be read");
 }
@@ -107,56 +113,56 @@ fn replay(pages: &mut PageTable, number: u64, writes: &WriteSet) {
 /// Has all that was asked for in memory.
 fn load(pages: &mut PageTable) {
     while let Some(page) = pages.next_load() {
-        pages.loaded(page, numbered(page));
+        pages.on_loaded(page, numbered_page(page));
     }
 }
 
 fn bytes(pages: &PageTable) -> Vec<Option<Arc<PageBytes>>> {
     (0..PAGES)
-        .map(|page| pages.image_from(PageNumber(page), numbered))
+        .map(|page| pages.contents_with(PageNumber(page), numbered_page))
         .collect()
 }
 
 /// What happens to a page: a commit writes it, or somebody asks for it.
 #[derive(Debug, Clone)]
-enum Step {
+enum Op {
     Write(u32, usize, Vec<u8>),
     Touch(u32),
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn op() -> impl Strategy<Value = Op> {
     let page = 0..PAGES;
     prop_oneof![
         4 => (page.clone(), 0..PAGE_BYTES - 40, prop::collection::vec(any::<u8>(), 1..40))
-            .prop_map(|(page, at, bytes)| Step::Write(page, at, bytes)),
-        1 => page.prop_map(Step::Touch),
+            .prop_map(|(page, at, bytes)| Op::Write(page, at, bytes)),
+        1 => page.prop_map(Op::Touch),
     ]
 }
 
 proptest! {
     #[test]
-    fn pages_are_as_if_written_at_once(
-        replayed in prop::collection::vec(step(), 0..40),
-        later in prop::collection::vec(step(), 0..10),
-        room in prop_oneof![0..2000_usize, Just(1 << 20)],
+    fn lazy_replay_matches_eager_replay(
+        replayed in prop::collection::vec(op(), 0..40),
+        later in prop::collection::vec(op(), 0..10),
+        redo_capacity in prop_oneof![0..2000_usize, Just(1 << 20)],
     ) {
-        let (mut lazy, mut eager) = (started(room), started(0));
+        let (mut lazy, mut eager) = (table_from_checkpoint(redo_capacity), table_from_checkpoint(0));
         let replays = replayed.len();
-        for (at, step) in replayed.into_iter().chain(later).enumerate() {
+        for (at, op) in replayed.into_iter().chain(later).enumerate() {
             let number = CommitNumber(at as u64 + 1);
             for pages in [&mut lazy, &mut eager] {
-                match &step {
-                    Step::Touch(page) => {
-                        pages.load([PageNumber(*page)].into_iter(), Waiter::Nobody);
+                match &op {
+                    Op::Touch(page) => {
+                        pages.load([PageNumber(*page)].into_iter(), Waiter::Prefetch);
                         load(pages);
                         pages.touch(PageNumber(*page));
                     }
-                    Step::Write(page, offset, bytes) => {
+                    Op::Write(page, offset, bytes) => {
                         let writes = write(*page, *offset, bytes);
                         if at < replays {
                             replay(pages, number.0, &writes);
                         } else {
-                            pages.load([PageNumber(*page)].into_iter(), Waiter::Nobody);
+                            pages.load([PageNumber(*page)].into_iter(), Waiter::Prefetch);
                             load(pages);
                             pages.apply(number, &writes, &mut Vec::new());
                         }
@@ -165,14 +171,14 @@ proptest! {
             }
             prop_assert_eq!(bytes(&lazy), bytes(&eager));
             prop_assert_eq!(lazy.written(), eager.written());
-            prop_assert_eq!(lazy.freezing.changed(), eager.freezing.changed());
+            prop_assert_eq!(lazy.checkpoint.dirty_count(), eager.checkpoint.dirty_count());
         }
     }
 }
 
 #[test]
-fn a_page_is_brought_up_to_date_where_there_is_no_room_to_wait() {
-    let mut pages = started(40);
+fn replay_loads_page_when_redo_buffer_is_full() {
+    let mut pages = table_from_checkpoint(40);
     let writes = write(7, 100, b"7");
     for number in 1..=4 {
         replay(&mut pages, number, &writes);
@@ -183,27 +189,27 @@ fn a_page_is_brought_up_to_date_where_there_is_no_room_to_wait() {
 }
 
 #[test]
-fn a_checkpoint_ends_what_was_left() {
-    let mut pages = started(1 << 20);
+fn checkpoint_clears_deferred_writes() {
+    let mut pages = table_from_checkpoint(1 << 20);
     replay(&mut pages, 1, &write(1, 0, b"one"));
-    assert_eq!(pages.freezing.freeze(true), 1);
+    assert_eq!(pages.checkpoint.freeze(true), 1);
     assert_eq!(pages.collect(10), (Vec::new(), false));
     load(&mut pages);
     assert_eq!(pages.resident(), 0);
     let (collected, is_last) = pages.collect(10);
     assert!(is_last);
     assert_eq!(&collected[0].1[..4], b"one\x01");
-    pages.stored(CommitNumber(1));
-    assert!(pages.entry(PageNumber(1)).image.is_as_stored());
+    pages.on_checkpoint_stored(CommitNumber(1));
+    assert!(pages.entry(PageNumber(1)).frame.is_untouched());
 }
 
 #[test]
-fn a_page_that_is_replaced_while_it_is_loaded_is_collected_as_it_was() {
-    for is_asked_before in [true, false] {
-        let mut pages = started(1 << 20);
+fn page_replaced_during_load_is_collected_with_old_contents() {
+    for is_load_pending in [true, false] {
+        let mut pages = table_from_checkpoint(1 << 20);
         replay(&mut pages, 1, &write(1, 0, b"one"));
-        assert_eq!(pages.freezing.freeze(true), 1);
-        if is_asked_before {
+        assert_eq!(pages.checkpoint.freeze(true), 1);
+        if is_load_pending {
             pages.load([PageNumber(1)].into_iter(), Waiter::Token);
         }
         pages.replace(CommitNumber(2), PageNumber(1), Arc::new([2; PAGE_BYTES]));
@@ -212,16 +218,16 @@ fn a_page_that_is_replaced_while_it_is_loaded_is_collected_as_it_was() {
         let (collected, is_last) = pages.collect(10);
         assert!(is_last);
         assert_eq!(&collected[0].1[..4], b"one\x01");
-        assert_eq!(pages.image(PageNumber(1)).unwrap()[0], 2);
+        assert_eq!(pages.contents(PageNumber(1)).unwrap()[0], 2);
     }
 }
 
 #[test]
-fn a_page_that_was_replaced_before_the_cut_is_collected_as_it_is() {
-    let mut pages = started(1 << 20);
+fn page_replaced_before_checkpoint_is_collected_with_new_contents() {
+    let mut pages = table_from_checkpoint(1 << 20);
     pages.load([PageNumber(1)].into_iter(), Waiter::Token);
     pages.replace(CommitNumber(2), PageNumber(1), Arc::new([2; PAGE_BYTES]));
-    assert_eq!(pages.freezing.freeze(true), 1);
+    assert_eq!(pages.checkpoint.freeze(true), 1);
     load(&mut pages);
     let (collected, is_last) = pages.collect(10);
     assert!(is_last);
@@ -229,13 +235,13 @@ fn a_page_that_was_replaced_before_the_cut_is_collected_as_it_is() {
 }
 
 #[test]
-fn what_the_log_wrote_stays_until_a_page_on_its_way_is_there() {
-    let mut pages = started(1 << 20);
+fn deferred_writes_are_retained_while_load_is_pending() {
+    let mut pages = table_from_checkpoint(1 << 20);
     replay(&mut pages, 1, &write(1, 0, b"one"));
     pages.load([PageNumber(1)].into_iter(), Waiter::Token);
     // The store makes this checkpoint of the log; the disk was asked before.
-    pages.freezing.freeze(false);
-    pages.stored(CommitNumber(1));
+    pages.checkpoint.freeze(false);
+    pages.on_checkpoint_stored(CommitNumber(1));
     load(&mut pages);
-    assert_eq!(&pages.image(PageNumber(1)).unwrap()[..4], b"one\x01");
+    assert_eq!(&pages.contents(PageNumber(1)).unwrap()[..4], b"one\x01");
 }

@@ -5,72 +5,76 @@
 //! written pages; of any other page only the newest commit that touched it is known. Forgetting can
 //! thus refuse a transaction that was fine, and never accepts one that was not.
 
-use plurix_wire::canary::{self, Canary};
-use plurix_wire::message::PageLines;
-use plurix_wire::{CommitNumber, LineMask, PageNumber};
+use plurix_wire::message::PageCacheLines;
+use plurix_wire::mutant::{self, Mutant};
+use plurix_wire::{CacheLineMask, CommitNumber, PageNumber};
 
 use super::PageTable;
-use crate::leader::pipeline::Seen;
+use crate::leader::pipeline::OwnCommits;
 
 /// What is known of who wrote a page.
 #[derive(Debug, Clone, Copy, Default, Hash)]
 pub(super) struct LastWrite {
     /// The newest commit that did.
     pub(super) number: CommitNumber,
-    /// Where [`LineWriters`](super::line_writers::LineWriters) has its lines, if it is a recent page.
-    pub(super) lines: Option<u32>,
+    /// Where [`CacheLineWriters`](super::cache_line_writers::CacheLineWriters) has its lines, if it is a recent page.
+    pub(super) tracking_slot: Option<u32>,
 }
 
 impl PageTable {
     /// The first of `reads` that a commit after `snapshot` wrote, as far as is known; commits whose
-    /// changes were `seen` do not count.
+    /// changes were `own_commits` do not count.
     pub(crate) fn conflict(
         &self,
-        reads: &[PageLines],
+        reads: &[PageCacheLines],
         snapshot: CommitNumber,
-        seen: &Seen,
-    ) -> Option<PageLines> {
+        own_commits: &OwnCommits,
+    ) -> Option<PageCacheLines> {
         reads.iter().find_map(|read| {
-            let mut lines = read.lines.0;
-            if canary::strikes(Canary::SkipReadLine) {
+            let mut lines = read.cache_lines.0;
+            if mutant::triggers(Mutant::SkipReadValidation) {
                 lines &= lines - 1;
             }
-            let written = self.written_unseen(read.page, LineMask(lines), snapshot, seen);
-            (written.0 != 0).then_some(PageLines::new(read.page, written))
+            let written =
+                self.written_by_others(read.page, CacheLineMask(lines), snapshot, own_commits);
+            (written.0 != 0).then_some(PageCacheLines::new(read.page, written))
         })
     }
 
     /// Those of `lines` of `page` that commits after `snapshot` may have written, other than those
-    /// whose changes were `seen`.
-    pub(crate) fn written_unseen(
+    /// whose changes were `own_commits`.
+    pub(crate) fn written_by_others(
         &self,
         page: PageNumber,
-        lines: LineMask,
+        lines: CacheLineMask,
         snapshot: CommitNumber,
-        seen: &Seen,
-    ) -> LineMask {
-        let written = LineMask(self.written_since(page, snapshot).0 & lines.0);
-        if written.0 == 0 || seen.is_empty() {
+        own_commits: &OwnCommits,
+    ) -> CacheLineMask {
+        let written = CacheLineMask(self.written_since(page, snapshot).0 & lines.0);
+        if written.0 == 0 || own_commits.is_empty() {
             return written;
         }
-        let Some(slot) = self.last_write(page).lines else {
+        let Some(slot) = self.last_write(page).tracking_slot else {
             return written;
         };
-        let is_seen = |line: &usize| {
-            let last = self.line_writers.last(slot, *line);
-            last.is_some_and(|number| seen.contains(number))
+        let is_own = |line: &usize| {
+            let last = self.cache_line_writers.last(slot, *line);
+            last.is_some_and(|number| own_commits.contains(number))
         };
-        let known = written.lines().filter(is_seen);
-        LineMask(known.fold(written.0, |mask, line| mask & !(1 << line)))
+        let known = written.indices().filter(is_own);
+        CacheLineMask(known.fold(written.0, |mask, line| mask & !(1 << line)))
     }
 
     /// The lines of `page` that commits after `snapshot` may have written.
-    pub(crate) fn written_since(&self, page: PageNumber, snapshot: CommitNumber) -> LineMask {
-        let LastWrite { number, lines } = self.last_write(page);
-        match lines {
-            _ if number <= snapshot => LineMask(0),
-            None => LineMask::ALL,
-            Some(slot) => self.line_writers.written_since(slot, snapshot),
+    pub(crate) fn written_since(&self, page: PageNumber, snapshot: CommitNumber) -> CacheLineMask {
+        let LastWrite {
+            number,
+            tracking_slot,
+        } = self.last_write(page);
+        match tracking_slot {
+            _ if number <= snapshot => CacheLineMask(0),
+            None => CacheLineMask::ALL,
+            Some(slot) => self.cache_line_writers.written_since(slot, snapshot),
         }
     }
 
@@ -81,23 +85,23 @@ impl PageTable {
 
     /// The commit that wrote `line` of `page` last; zero if that is not known.
     pub(crate) fn last_writer(&self, page: PageNumber, line: usize) -> CommitNumber {
-        let slot = self.last_write(page).lines;
-        let last = slot.and_then(|slot| self.line_writers.last(slot, line));
+        let slot = self.last_write(page).tracking_slot;
+        let last = slot.and_then(|slot| self.cache_line_writers.last(slot, line));
         last.unwrap_or_default()
     }
 
     /// Makes `page` one of the recent pages; returns where its lines are, and whether it was not one
     /// before.
-    pub(super) fn make_recent(&mut self, page: PageNumber) -> (u32, bool) {
-        if let Some(slot) = self.entry(page).last_write.lines {
-            self.line_writers.touch(slot);
+    pub(super) fn track_cache_lines(&mut self, page: PageNumber) -> (u32, bool) {
+        if let Some(slot) = self.entry(page).last_write.tracking_slot {
+            self.cache_line_writers.touch(slot);
             return (slot, false);
         }
-        let (slot, forgotten) = self.line_writers.take(page);
-        if let Some(forgotten) = forgotten {
-            self.entry(forgotten).last_write.lines = None;
+        let (slot, evicted) = self.cache_line_writers.allocate(page);
+        if let Some(evicted) = evicted {
+            self.entry(evicted).last_write.tracking_slot = None;
         }
-        self.entry(page).last_write.lines = Some(slot);
+        self.entry(page).last_write.tracking_slot = Some(slot);
         (slot, true)
     }
 }

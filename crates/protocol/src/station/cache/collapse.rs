@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use plurix_wire::canary::{self, Canary};
-use plurix_wire::message::{Lines, PageRun};
+use plurix_wire::message::{CacheLineUpdate, PageRange};
+use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{CommitNumber, WriteSet};
 
 use super::super::overlay::Overlay;
@@ -13,26 +13,30 @@ impl Cache {
     /// Takes back what the group that has not ended has said of the same page before, and lays
     /// `lines` over it. While a page is written faster than a slow link brings it, its lines come
     /// again and again until the group can end.
-    pub(super) fn merge(&mut self, mut lines: Box<Lines>) -> Box<Lines> {
+    pub(super) fn merge_cache_lines(
+        &mut self,
+        mut lines: Box<CacheLineUpdate>,
+    ) -> Box<CacheLineUpdate> {
         let Some(page) = lines.writes.sections().next().map(|s| s.page()) else {
             return lines;
         };
         // Most come once, and there may be very many.
-        if self.renewed.insert(page) {
+        if self.updated_pages.insert(page) {
             return lines;
         }
-        let names = |writes: &WriteSet| writes.sections().any(|section| section.page() == page);
-        let open = self.queue.range(self.finished..).enumerate().rev();
+        let writes_page =
+            |writes: &WriteSet| writes.sections().any(|section| section.page() == page);
+        let incomplete = self.queue.range(self.complete_len..).enumerate().rev();
         // Nothing may overtake what was said of the page in between, nor an answer.
-        let mut said = open.filter(|(_, entry)| match entry {
-            Entry::Delta(delta) => names(&delta.writes),
-            Entry::Lines(older) => names(&older.writes),
+        let mut related = incomplete.filter(|(_, entry)| match entry {
+            Entry::Delta(delta) => writes_page(&delta.writes),
+            Entry::CacheLines(older) => writes_page(&older.writes),
             Entry::Page(number) => *number == page,
-            Entry::Invalidated(runs) => runs.iter().any(|run| run.contains(page)),
-            Entry::Own(..) => true,
-            Entry::Joined(_) | Entry::Left(_) | Entry::Members(_) | Entry::End(_) => false,
+            Entry::Invalidated(ranges) => ranges.iter().any(|range| range.contains(page)),
+            Entry::CommitResult(..) => true,
+            Entry::Joined(_) | Entry::Left(_) | Entry::Members(_) | Entry::GroupEnd(_) => false,
         });
-        let Some((at, Entry::Lines(older))) = said.next() else {
+        let Some((index, Entry::CacheLines(older))) = related.next() else {
             return lines;
         };
         let mut overlay = Overlay::default();
@@ -41,7 +45,7 @@ impl Cache {
         self.queued_bytes -= older.writes.as_bytes().len() + lines.writes.as_bytes().len();
         lines.writes = overlay.finish();
         self.queued_bytes += lines.writes.as_bytes().len();
-        self.queue.remove(self.finished + at);
+        self.queue.remove(self.complete_len + index);
         lines
     }
 
@@ -49,44 +53,47 @@ impl Cache {
     /// is not moved, so that what is behind the last one is merged: there are as many as requests in
     /// flight at most.
     pub(super) fn collapse(&mut self) {
-        let answered = self
+        let prefix_len = self
             .queue
             .iter()
-            .rposition(|entry| matches!(entry, Entry::Own(..)))
+            .rposition(|entry| matches!(entry, Entry::CommitResult(..)))
             .map_or(0, |last| last + 1);
         let mut overlay = Overlay::default();
-        let mut kept: VecDeque<_> = self.queue.drain(..answered).collect();
+        let mut collapsed: VecDeque<_> = self.queue.drain(..prefix_len).collect();
         let mut end = self.snapshot;
         let mut number = CommitNumber(0);
         for entry in self.queue.drain(..) {
             match entry {
                 Entry::Delta(delta) => overlay.add(&delta.writes),
-                Entry::Lines(lines) => {
+                Entry::CacheLines(lines) => {
                     number = lines.number;
                     overlay.add(&lines.writes);
                 }
                 Entry::Page(page) => {
-                    if !canary::strikes(Canary::KeepOldChanges) {
-                        overlay.forget(page);
+                    if !mutant::triggers(Mutant::KeepOldChanges) {
+                        overlay.remove(page);
                     }
-                    kept.push_back(Entry::Page(page));
+                    collapsed.push_back(Entry::Page(page));
                 }
-                Entry::Invalidated(runs) => {
-                    let pages = runs.iter().copied().flat_map(PageRun::pages);
-                    pages.for_each(|page| overlay.forget(page));
-                    kept.push_back(Entry::Invalidated(runs));
+                Entry::Invalidated(ranges) => {
+                    let pages = ranges.iter().copied().flat_map(PageRange::pages);
+                    pages.for_each(|page| overlay.remove(page));
+                    collapsed.push_back(Entry::Invalidated(ranges));
                 }
-                Entry::End(through) => end = through,
-                other => kept.push_back(other),
+                Entry::GroupEnd(through) => end = through,
+                other => collapsed.push_back(other),
             }
         }
         let writes = overlay.finish();
-        kept.push_back(Entry::Lines(Box::new(Lines { number, writes })));
-        kept.push_back(Entry::End(end));
-        self.finished = kept.len();
-        self.queue = kept;
-        self.skip_noticed();
-        self.queued_bytes = self.count();
-        self.collapse_at = self.collapse_at.max(2 * self.queued_bytes);
+        collapsed.push_back(Entry::CacheLines(Box::new(CacheLineUpdate {
+            number,
+            writes,
+        })));
+        collapsed.push_back(Entry::GroupEnd(end));
+        self.complete_len = collapsed.len();
+        self.queue = collapsed;
+        self.mark_checked();
+        self.queued_bytes = self.compute_queued_bytes();
+        self.collapse_threshold = self.collapse_threshold.max(2 * self.queued_bytes);
     }
 }

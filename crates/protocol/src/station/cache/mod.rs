@@ -17,27 +17,27 @@
 //! dropped can never reach a copy fetched later. `snapshot` moves only with a finished group, and
 //! every page in memory is then as of it.
 
-mod arrived;
+mod apply;
 mod collapse;
-mod memory;
+mod queued_page;
 #[cfg(test)]
 mod tests;
 mod watch;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use plurix_wire::canary::{self, Canary};
-use plurix_wire::message::{Batch, Commit, Delta, Item, Lines, Member, PageRun};
+use plurix_wire::message::{Batch, CacheLineUpdate, Commit, Delta, Member, PageRange, StreamItem};
+use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{CommitNumber, CommitSequence, Incarnation, PageNumber};
 use rustc_hash::FxHashMap;
 
 use super::pipeline::Pipeline;
-use super::{Answer, Pages};
-use crate::fingerprint::Unordered;
+use super::{CommitResult, PageMemory};
 use crate::page_set::PageSet;
-pub(super) use arrived::Arrival;
-use arrived::{Arrived, page_bytes};
-use memory::{apply_held, evict_held, put_back, settle_page};
+use crate::state_hash::Unordered;
+use apply::{apply_held, apply_queued_page, evict_held, reapply_own_writes};
+pub(super) use queued_page::InstallResult;
+use queued_page::{QueuedPage, page_bytes};
 use watch::Watch;
 
 /// One entry of the queue.
@@ -46,72 +46,72 @@ enum Entry {
     Delta(Delta),
     /// The page itself waits in `arrived`.
     Page(PageNumber),
-    Lines(Box<Lines>),
+    CacheLines(Box<CacheLineUpdate>),
     /// What is held of these pages is out of date.
-    Invalidated(Vec<PageRun>),
-    Own(CommitSequence, Answer),
+    Invalidated(Vec<PageRange>),
+    CommitResult(CommitSequence, CommitResult),
     Joined(Member),
     Left(Incarnation),
     /// After a resume: exactly these live.
     Members(Vec<Member>),
     /// A group is finished: complete through this commit.
-    End(CommitNumber),
+    GroupEnd(CommitNumber),
 }
 
 /// The pages of one incarnation.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct Cache {
     held: PageSet,
-    arrived: Unordered<FxHashMap<PageNumber, Arrived>>,
+    arrived: Unordered<FxHashMap<PageNumber, QueuedPage>>,
     /// Those of them whose group is not finished.
-    unfinished: Vec<PageNumber>,
+    incomplete_pages: Vec<PageNumber>,
     queue: VecDeque<Entry>,
     /// How many entries of `queue` belong to finished groups.
-    finished: usize,
+    complete_len: usize,
     /// Pages of which lines were named in the group that is not finished.
-    renewed: PageSet,
+    updated_pages: PageSet,
     /// Bytes of changes queued.
     queued_bytes: usize,
     /// The queue is collapsed when it grows to this; doubled, until it is empty, if that did not
     /// help.
-    collapse_at: usize,
+    collapse_threshold: usize,
     queue_bytes_max: usize,
     snapshot: CommitNumber,
     /// Pages in memory that no stream keeps up to date: to be evicted between transactions.
     orphans: Vec<PageNumber>,
     members: BTreeMap<Incarnation, Member>,
-    latest: Latest,
+    latest: LatestRequests,
     /// What the station waits for, between transactions.
     watch: Option<Watch>,
 }
 
 /// Questions for the newest snapshot since memory was last brought to one; answered in order.
 #[derive(Debug, Clone, Default, Hash)]
-struct Latest {
-    asked: u32,
+struct LatestRequests {
+    sent: u32,
     /// Answers received, and those of them in finished groups.
-    arrived: u32,
-    finished: u32,
+    received: u32,
+    complete: u32,
 }
 
-impl Latest {
+impl LatestRequests {
     /// What was answered has been applied.
-    fn settle(&mut self) {
+    fn on_applied(&mut self) {
         // A leader that replies with what was not asked has no say in the next question.
-        self.asked = self.asked.saturating_sub(self.finished);
-        self.arrived = self.arrived.saturating_sub(self.finished).min(self.asked);
-        self.finished = 0;
+        self.sent = self.sent.saturating_sub(self.complete);
+        self.received = self.received.saturating_sub(self.complete).min(self.sent);
+        self.complete = 0;
     }
 
     /// The connection is lost, and with it every question that was not answered.
-    fn cut(&mut self) {
-        self.asked = if self.finished >= self.asked {
-            self.asked
+    fn on_disconnect(&mut self) {
+        self.sent = if self.complete >= self.sent {
+            self.sent
         } else {
             0
         };
-        self.arrived = self.asked;
-        self.finished = self.asked;
+        self.received = self.sent;
+        self.complete = self.sent;
     }
 }
 
@@ -126,7 +126,7 @@ impl Cache {
         let mut cache = Self {
             snapshot,
             orphans,
-            collapse_at: queue_bytes_max,
+            collapse_threshold: queue_bytes_max,
             queue_bytes_max,
             ..Self::default()
         };
@@ -143,7 +143,7 @@ impl Cache {
     }
 
     /// The members after all queued membership changes.
-    pub(super) fn newest_members(&self) -> BTreeSet<Incarnation> {
+    pub(super) fn latest_members(&self) -> BTreeSet<Incarnation> {
         let mut members: BTreeSet<_> = self.members.keys().copied().collect();
         for entry in &self.queue {
             match entry {
@@ -168,7 +168,7 @@ impl Cache {
             .collect();
     }
 
-    pub(super) fn held(&self) -> usize {
+    pub(super) fn held_count(&self) -> usize {
         self.held.len() as usize
     }
 
@@ -176,23 +176,23 @@ impl Cache {
         self.queued_bytes
     }
 
-    pub(super) fn pages_arrived(&self) -> usize {
+    pub(super) fn pages_queued(&self) -> usize {
         self.arrived.len()
     }
 
     /// Whether there is anything to apply.
     pub(super) fn is_idle(&self) -> bool {
-        self.finished == 0 && self.orphans.is_empty()
+        self.complete_len == 0 && self.orphans.is_empty()
     }
 
     /// Every page that may be in memory; the cache is of no use afterwards.
-    pub(super) fn abandon(&mut self) -> Vec<PageNumber> {
+    pub(super) fn take_all_pages(&mut self) -> Vec<PageNumber> {
         let mut pages: Vec<_> = std::mem::take(&mut self.orphans);
         pages.extend(std::mem::take(&mut self.held).iter());
         let installed = self
             .arrived
             .drain()
-            .filter(|(_, arrived)| arrived.installed.is_some());
+            .filter(|(_, arrived)| arrived.installed_at.is_some());
         pages.extend(installed.map(|(page, _)| page));
         pages.sort_unstable();
         pages.dedup();
@@ -200,94 +200,96 @@ impl Cache {
     }
 
     /// Takes what an earlier life left for what this one holds; a planted bug does that.
-    pub(super) fn keep_orphans(&mut self) {
+    pub(super) fn adopt_orphans(&mut self) {
         for page in self.orphans.drain(..) {
             self.held.insert(page);
         }
     }
 
     /// Queues a batch.
-    pub(super) fn arrive(&mut self, batch: Batch) {
+    pub(super) fn enqueue(&mut self, batch: Batch) {
         for item in batch.items {
-            self.queued_bytes += bytes_of(&item);
+            self.queued_bytes += item_bytes(&item);
             let entry = match item {
-                Item::Committed { sequence, number } => Entry::Own(sequence, Ok(number)),
-                Item::Refused { sequence, why } => Entry::Own(sequence, Err(why)),
-                Item::Delta(delta) => Entry::Delta(delta),
-                Item::Page(page) => {
+                StreamItem::Committed { sequence, number } => {
+                    Entry::CommitResult(sequence, Ok(number))
+                }
+                StreamItem::Rejected { sequence, reason } => {
+                    Entry::CommitResult(sequence, Err(reason))
+                }
+                StreamItem::Delta(delta) => Entry::Delta(delta),
+                StreamItem::Page(page) => {
                     let number = page.page;
-                    self.arrived.insert(number, Arrived::new(page));
-                    self.unfinished.push(number);
+                    self.arrived.insert(number, QueuedPage::new(page));
+                    self.incomplete_pages.push(number);
                     Entry::Page(number)
                 }
-                Item::Lines(lines) => Entry::Lines(self.merge(lines)),
-                Item::Invalidated(runs) => Entry::Invalidated(runs),
-                Item::Latest => {
-                    self.latest.arrived += 1;
+                StreamItem::CacheLines(lines) => Entry::CacheLines(self.merge_cache_lines(lines)),
+                StreamItem::Invalidated(ranges) => Entry::Invalidated(ranges),
+                StreamItem::Latest => {
+                    self.latest.received += 1;
                     continue;
                 }
                 // The session looks at it.
-                Item::Token | Item::Recall(_) | Item::Taken => continue,
-                Item::Joined(member) => Entry::Joined(member),
-                Item::Left(incarnation) => Entry::Left(incarnation),
+                StreamItem::Token | StreamItem::Recall(_) | StreamItem::WriteBackAck => continue,
+                StreamItem::Joined(member) => Entry::Joined(member),
+                StreamItem::Left(incarnation) => Entry::Left(incarnation),
             };
             self.queue.push_back(entry);
         }
         if batch.last {
-            self.queue.push_back(Entry::End(batch.through));
-            self.finish_group();
-            self.latest.finished = self.latest.arrived;
-            self.notice();
-            if self.queued_bytes > self.collapse_at {
+            self.queue.push_back(Entry::GroupEnd(batch.through));
+            self.complete_group();
+            self.latest.complete = self.latest.received;
+            self.check_watch();
+            if self.queued_bytes > self.collapse_threshold {
                 self.collapse();
             }
-        } else if canary::strikes(Canary::ApplyUnfinished) {
-            self.finish_group();
+        } else if mutant::triggers(Mutant::ApplyUnfinished) {
+            self.complete_group();
         }
     }
 
-    fn finish_group(&mut self) {
-        self.finished = self.queue.len();
-        if !self.renewed.is_empty() {
-            self.renewed = PageSet::default();
+    fn complete_group(&mut self) {
+        self.complete_len = self.queue.len();
+        if !self.updated_pages.is_empty() {
+            self.updated_pages = PageSet::default();
         }
-        for page in self.unfinished.drain(..) {
+        for page in self.incomplete_pages.drain(..) {
             if let Some(arrived) = self.arrived.get_mut(&page) {
-                arrived.is_finished = true;
+                arrived.is_group_complete = true;
             }
         }
     }
 
     /// A question for the newest snapshot is under way.
-    pub(super) fn ask_latest(&mut self) {
-        self.latest.asked += 1;
+    pub(super) fn on_latest_requested(&mut self) {
+        self.latest.sent += 1;
     }
 
     /// Whether the newest question is answered in a finished group that waits to be applied. The
     /// answer to an older one says nothing of what was committed since.
     pub(super) fn has_latest(&self) -> bool {
-        let Latest {
-            asked, finished, ..
-        } = self.latest;
-        asked > 0 && (finished >= asked || finished > 0 && canary::strikes(Canary::StaleLatest))
+        let LatestRequests { sent, complete, .. } = self.latest;
+        sent > 0 && (complete >= sent || complete > 0 && mutant::triggers(Mutant::StaleLatest))
     }
 
     /// The answer to `sequence`, if it is in a finished group.
-    pub(super) fn answer(&self, sequence: CommitSequence) -> Option<Answer> {
+    pub(super) fn commit_result(&self, sequence: CommitSequence) -> Option<CommitResult> {
         // An answer arrives in the newest group, so the search from the end is short.
         self.queue
-            .range(..self.finished)
+            .range(..self.complete_len)
             .rev()
             .find_map(|entry| match entry {
-                Entry::Own(own, answer) if *own == sequence => Some(*answer),
+                Entry::CommitResult(own, result) if *own == sequence => Some(*result),
                 _ => None,
             })
     }
 
     /// Whether a finished group holds an answer.
-    pub(super) fn has_answers(&self) -> bool {
-        let mut finished = self.queue.range(..self.finished);
-        finished.any(|entry| matches!(entry, Entry::Own(..)))
+    pub(super) fn has_commit_results(&self) -> bool {
+        let mut complete = self.queue.range(..self.complete_len);
+        complete.any(|entry| matches!(entry, Entry::CommitResult(..)))
     }
 
     pub(super) fn has_arrived(&self, page: PageNumber) -> bool {
@@ -303,7 +305,7 @@ impl Cache {
     pub(super) fn release(&mut self, page: PageNumber) -> bool {
         let held = !self.arrived.contains_key(&page) && self.held.remove(page);
         if held {
-            self.lose_sight(page);
+            self.fire_if_watched(page);
         }
         held
     }
@@ -313,17 +315,17 @@ impl Cache {
     /// refused, they are not in memory now.
     pub(super) fn apply(
         &mut self,
-        memory: &mut impl Pages,
+        memory: &mut impl PageMemory,
         own: Option<&Commit>,
-    ) -> Option<Answer> {
+    ) -> Option<CommitResult> {
         self.evict_orphans(memory);
-        self.latest.settle();
+        self.latest.on_applied();
         self.unwatch();
-        let mut answer = None;
+        let mut own_result = None;
         // Only own bytes ask for it.
         let mut refreshed: FxHashMap<PageNumber, CommitNumber> = FxHashMap::default();
-        let finished = std::mem::take(&mut self.finished);
-        for entry in self.queue.drain(..finished) {
+        let complete_len = std::mem::take(&mut self.complete_len);
+        for entry in self.queue.drain(..complete_len) {
             match entry {
                 Entry::Delta(delta) => apply_held(&self.held, &delta.writes, memory),
                 Entry::Page(number) => {
@@ -332,109 +334,113 @@ impl Cache {
                         refreshed.insert(number, arrived.page.held_from);
                     }
                     self.held.insert(number);
-                    settle_page(arrived, memory);
+                    apply_queued_page(arrived, memory);
                 }
-                Entry::Lines(lines) => {
+                Entry::CacheLines(lines) => {
                     if own.is_some() {
                         refreshed.extend(lines.writes.sections().map(|s| (s.page(), lines.number)));
                     }
                     apply_held(&self.held, &lines.writes, memory);
                 }
-                Entry::Invalidated(runs) => {
-                    evict_held(&mut self.held, &runs, memory);
+                Entry::Invalidated(ranges) => {
+                    evict_held(&mut self.held, &ranges, memory);
                 }
                 // That to a request that followed a refused one is of no interest.
-                Entry::Own(sequence, result) => {
+                Entry::CommitResult(sequence, result) => {
                     if let Some(own) = own.filter(|own| own.sequence == sequence) {
                         if let Ok(number) = result {
-                            put_back(&self.held, &refreshed, number, &own.writes, memory);
+                            reapply_own_writes(&self.held, &refreshed, number, &own.writes, memory);
                         }
-                        answer = Some(result);
+                        own_result = Some(result);
                     }
                 }
                 Entry::Joined(_) | Entry::Left(_) | Entry::Members(_) => {
-                    change_members(&mut self.members, entry);
+                    apply_membership_change(&mut self.members, entry);
                 }
-                Entry::End(through) => {
+                Entry::GroupEnd(through) => {
                     assert!(self.snapshot <= through, "a snapshot never goes back");
                     self.snapshot = through;
                 }
             }
         }
-        self.applied(memory);
-        answer
+        self.finish_apply(memory);
+        own_result
     }
 
     /// Applies every finished group beneath what is in flight, and settles what they answer of that.
-    pub(super) fn apply_beneath(&mut self, memory: &mut impl Pages, pipeline: &mut Pipeline) {
+    pub(super) fn apply_under_pipeline(
+        &mut self,
+        memory: &mut impl PageMemory,
+        pipeline: &mut Pipeline,
+    ) {
         if self.evict_orphans(memory) {
-            pipeline.note_gone();
+            pipeline.on_evicted();
         }
-        self.latest.settle();
+        self.latest.on_applied();
         self.unwatch();
-        let finished = std::mem::take(&mut self.finished);
-        for entry in self.queue.drain(..finished) {
+        let complete_len = std::mem::take(&mut self.complete_len);
+        for entry in self.queue.drain(..complete_len) {
             match entry {
                 Entry::Delta(delta) => {
-                    pipeline.note(&delta.writes);
+                    pipeline.on_update(&delta.writes);
                     apply_held(&self.held, &delta.writes, memory);
                 }
                 Entry::Page(number) => {
                     let arrived = self.arrived.remove(&number).expect("queued with its page");
-                    pipeline.note_page(&arrived.page, arrived.installed);
+                    pipeline.on_page(&arrived.page, arrived.installed_at);
                     self.held.insert(number);
-                    settle_page(arrived, memory);
+                    apply_queued_page(arrived, memory);
                 }
-                Entry::Lines(lines) => {
-                    pipeline.note_lines(&lines.writes, lines.number);
+                Entry::CacheLines(lines) => {
+                    pipeline.on_cache_lines(&lines.writes, lines.number);
                     apply_held(&self.held, &lines.writes, memory);
                 }
-                Entry::Invalidated(runs) => {
-                    for page in evict_held(&mut self.held, &runs, memory) {
-                        pipeline.note_invalidated(page);
+                Entry::Invalidated(ranges) => {
+                    for page in evict_held(&mut self.held, &ranges, memory) {
+                        pipeline.on_invalidated(page);
                     }
                 }
-                Entry::Own(sequence, answer) => {
-                    pipeline.answer(sequence, answer, &self.held, memory);
+                Entry::CommitResult(sequence, result) => {
+                    pipeline.on_result(sequence, result, &self.held, memory);
                 }
                 Entry::Joined(_) | Entry::Left(_) | Entry::Members(_) => {
-                    change_members(&mut self.members, entry);
+                    apply_membership_change(&mut self.members, entry);
                 }
-                Entry::End(through) => {
+                Entry::GroupEnd(through) => {
                     assert!(self.snapshot <= through, "a snapshot never goes back");
                     self.snapshot = through;
                 }
             }
         }
-        if self.applied(memory) {
-            pipeline.note_gone();
+        if self.finish_apply(memory) {
+            pipeline.on_evicted();
         }
     }
 
     /// The queue has been applied; returns whether pages have left memory for that.
-    fn applied(&mut self, memory: &mut impl Pages) -> bool {
-        self.queued_bytes = self.count();
+    fn finish_apply(&mut self, memory: &mut impl PageMemory) -> bool {
+        self.queued_bytes = self.compute_queued_bytes();
         if self.queue.is_empty() {
-            self.collapse_at = self.queue_bytes_max;
+            self.collapse_threshold = self.queue_bytes_max;
         }
-        self.uninstall(memory)
+        self.uninstall_queued_pages(memory)
     }
 
     /// Returns whether there were any.
-    fn evict_orphans(&mut self, memory: &mut impl Pages) -> bool {
+    fn evict_orphans(&mut self, memory: &mut impl PageMemory) -> bool {
         let any = !self.orphans.is_empty();
-        for run in PageRun::compact(self.orphans.drain(..)) {
-            memory.evict_run(run);
+        for range in PageRange::coalesce(self.orphans.drain(..)) {
+            memory.evict_range(range);
         }
         any
     }
 
     /// Pages of a group that is not finished were installed as of the snapshot that has passed:
     /// they are installed anew when the next transaction misses them. Returns whether there were any.
-    fn uninstall(&mut self, memory: &mut impl Pages) -> bool {
+    fn uninstall_queued_pages(&mut self, memory: &mut impl PageMemory) -> bool {
         let mut any = false;
         for (page, arrived) in self.arrived.iter_mut() {
-            if arrived.installed.take().is_some() {
+            if arrived.installed_at.take().is_some() {
                 memory.evict(*page);
                 any = true;
             }
@@ -444,8 +450,10 @@ impl Cache {
 
     /// If nothing of others waits beside the answer, there is nothing to put beneath own bytes:
     /// takes the answer and moves the snapshot.
-    pub(super) fn answer_alone(&mut self) -> Option<Answer> {
-        let &mut [Entry::Own(_, answer), Entry::End(through)] = self.queue.make_contiguous() else {
+    pub(super) fn take_sole_result(&mut self) -> Option<CommitResult> {
+        let &mut [Entry::CommitResult(_, result), Entry::GroupEnd(through)] =
+            self.queue.make_contiguous()
+        else {
             return None;
         };
         if !self.orphans.is_empty() {
@@ -453,31 +461,32 @@ impl Cache {
         }
         assert!(self.snapshot <= through, "a snapshot never goes back");
         self.snapshot = through;
-        self.finished = 0;
-        self.latest.settle();
+        self.complete_len = 0;
+        self.latest.on_applied();
         self.queue.clear();
-        Some(answer)
+        Some(result)
     }
 
     /// The connection is lost: forgets what is not finished. Returns where the station stands once
     /// it has applied the rest, and the pages that it then holds.
-    pub(super) fn cut(&mut self) -> (CommitNumber, Vec<PageNumber>) {
-        self.latest.cut();
-        self.unfinished.clear();
+    pub(super) fn on_disconnect(&mut self) -> (CommitNumber, Vec<PageNumber>) {
+        self.latest.on_disconnect();
+        self.incomplete_pages.clear();
         let orphans = self.orphans.len();
-        for entry in self.queue.drain(self.finished..) {
+        for entry in self.queue.drain(self.complete_len..) {
             if let Entry::Page(page) = entry
-                && let Some(Arrived {
-                    installed: Some(_), ..
+                && let Some(QueuedPage {
+                    installed_at: Some(_),
+                    ..
                 }) = self.arrived.remove(&page)
             {
                 self.orphans.push(page);
             }
         }
         for orphan in orphans..self.orphans.len() {
-            self.lose_sight(self.orphans[orphan]);
+            self.fire_if_watched(self.orphans[orphan]);
         }
-        self.queued_bytes = self.count();
+        self.queued_bytes = self.compute_queued_bytes();
         let mut held: Vec<PageNumber> = self.held.iter().collect();
         held.extend(self.arrived.keys());
         held.sort_unstable();
@@ -488,30 +497,30 @@ impl Cache {
     /// The snapshot once every finished group is applied.
     pub(super) fn through(&self) -> CommitNumber {
         let end = self.queue.iter().rev().find_map(|entry| match entry {
-            Entry::End(through) => Some(*through),
+            Entry::GroupEnd(through) => Some(*through),
             _ => None,
         });
         end.unwrap_or(self.snapshot)
     }
 
     /// The bytes of all that is queued.
-    fn count(&self) -> usize {
+    fn compute_queued_bytes(&self) -> usize {
         let bytes = self.queue.iter().map(|entry| match entry {
             Entry::Delta(delta) => delta.writes.as_bytes().len(),
-            Entry::Lines(lines) => lines.writes.as_bytes().len(),
+            Entry::CacheLines(lines) => lines.writes.as_bytes().len(),
             Entry::Page(page) => page_bytes(&self.arrived[page].page),
-            Entry::Invalidated(runs) => size_of_val(&runs[..]),
-            Entry::Own(..)
+            Entry::Invalidated(ranges) => size_of_val(&ranges[..]),
+            Entry::CommitResult(..)
             | Entry::Joined(_)
             | Entry::Left(_)
             | Entry::Members(_)
-            | Entry::End(_) => 0,
+            | Entry::GroupEnd(_) => 0,
         });
         bytes.sum()
     }
 }
 
-fn change_members(members: &mut BTreeMap<Incarnation, Member>, entry: Entry) {
+fn apply_membership_change(members: &mut BTreeMap<Incarnation, Member>, entry: Entry) {
     match entry {
         Entry::Joined(member) => {
             members.insert(member.incarnation, member);
@@ -526,19 +535,19 @@ fn change_members(members: &mut BTreeMap<Incarnation, Member>, entry: Entry) {
     }
 }
 
-fn bytes_of(item: &Item) -> usize {
+fn item_bytes(item: &StreamItem) -> usize {
     match item {
-        Item::Delta(delta) => delta.writes.as_bytes().len(),
-        Item::Lines(lines) => lines.writes.as_bytes().len(),
-        Item::Page(page) => page_bytes(page),
-        Item::Invalidated(runs) => size_of_val(&runs[..]),
-        Item::Committed { .. }
-        | Item::Refused { .. }
-        | Item::Recall(_)
-        | Item::Taken
-        | Item::Latest
-        | Item::Token
-        | Item::Joined(_)
-        | Item::Left(_) => 0,
+        StreamItem::Delta(delta) => delta.writes.as_bytes().len(),
+        StreamItem::CacheLines(lines) => lines.writes.as_bytes().len(),
+        StreamItem::Page(page) => page_bytes(page),
+        StreamItem::Invalidated(ranges) => size_of_val(&ranges[..]),
+        StreamItem::Committed { .. }
+        | StreamItem::Rejected { .. }
+        | StreamItem::Recall(_)
+        | StreamItem::WriteBackAck
+        | StreamItem::Latest
+        | StreamItem::Token
+        | StreamItem::Joined(_)
+        | StreamItem::Left(_) => 0,
     }
 }

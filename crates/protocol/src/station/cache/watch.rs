@@ -6,54 +6,57 @@
 
 use std::collections::BTreeMap;
 
-use plurix_wire::canary::{self, Canary};
-use plurix_wire::message::{Delta, PageLines};
-use plurix_wire::{LineMask, PageNumber, WriteSet};
+use plurix_wire::message::{Delta, PageCacheLines};
+use plurix_wire::mutant::{self, Mutant};
+use plurix_wire::{CacheLineMask, PageNumber, WriteSet};
 
-use super::{Arrived, Cache, Entry};
+use super::{Cache, Entry, QueuedPage};
 
 /// The lines waited for.
 #[derive(Debug, Clone, Hash)]
 pub(super) struct Watch {
-    lines: BTreeMap<PageNumber, LineMask>,
+    lines: BTreeMap<PageNumber, CacheLineMask>,
     /// How many entries of the queue have been looked at.
-    noticed: usize,
-    changed: bool,
+    checked_len: usize,
+    fired: bool,
 }
 
 impl Watch {
-    fn names(&self, writes: &WriteSet) -> bool {
+    fn overlaps(&self, writes: &WriteSet) -> bool {
         writes.sections().any(|section| {
             let lines = self.lines.get(&section.page());
-            lines.is_some_and(|lines| lines.0 & section.lines().0 != 0)
+            lines.is_some_and(|lines| lines.0 & section.cache_lines().0 != 0)
         })
     }
 
     /// Whether a served page holds more than what was read of it.
-    fn is_in(&self, arrived: &Arrived) -> bool {
+    fn is_affected_by(&self, arrived: &QueuedPage) -> bool {
         if !self.lines.contains_key(&arrived.page.page) {
             return false;
         }
-        let is_new = |delta: &&Delta| arrived.installed.is_none_or(|at| delta.number > at);
-        let mut since = arrived.page.since.iter().filter(is_new);
+        let is_new = |delta: &&Delta| arrived.installed_at.is_none_or(|at| delta.number > at);
+        let mut unseen = arrived.page.deltas.iter().filter(is_new);
         // Nobody has read a copy that was not installed: what was read was another one.
-        arrived.installed.is_none() || since.any(|delta| self.names(&delta.writes))
+        arrived.installed_at.is_none() || unseen.any(|delta| self.overlaps(&delta.writes))
     }
 }
 
 impl Cache {
     /// Waits for a change of `lines` behind the snapshot, also one that is queued already.
-    pub(in crate::station) fn watch(&mut self, lines: &[PageLines]) {
-        let lines = lines.iter().map(|read| (read.page, read.lines)).collect();
+    pub(in crate::station) fn watch(&mut self, lines: &[PageCacheLines]) {
+        let lines = lines
+            .iter()
+            .map(|read| (read.page, read.cache_lines))
+            .collect();
         self.watch = Some(Watch {
             lines,
-            noticed: 0,
-            changed: false,
+            checked_len: 0,
+            fired: false,
         });
-        if canary::strikes(Canary::LoseWakeUp) {
-            self.skip_noticed();
+        if mutant::triggers(Mutant::LoseWakeUp) {
+            self.mark_checked();
         }
-        self.notice();
+        self.check_watch();
     }
 
     pub(in crate::station) fn unwatch(&mut self) {
@@ -61,45 +64,45 @@ impl Cache {
     }
 
     /// Whether there is nothing to wait for, or no more.
-    pub(in crate::station) fn has_changed(&self) -> bool {
-        self.watch.as_ref().is_none_or(|watch| watch.changed)
+    pub(in crate::station) fn has_watch_fired(&self) -> bool {
+        self.watch.as_ref().is_none_or(|watch| watch.fired)
     }
 
     /// Looks at what groups have brought that are finished now.
-    pub(super) fn notice(&mut self) {
+    pub(super) fn check_watch(&mut self) {
         let Some(watch) = &mut self.watch else {
             return;
         };
-        let mut entries = self.queue.range(watch.noticed..self.finished);
-        watch.changed = watch.changed
+        let mut entries = self.queue.range(watch.checked_len..self.complete_len);
+        watch.fired = watch.fired
             || entries.any(|entry| match entry {
-                Entry::Delta(delta) => watch.names(&delta.writes),
-                Entry::Lines(lines) => watch.names(&lines.writes),
-                Entry::Page(page) => watch.is_in(&self.arrived[page]),
-                Entry::Invalidated(runs) => {
+                Entry::Delta(delta) => watch.overlaps(&delta.writes),
+                Entry::CacheLines(lines) => watch.overlaps(&lines.writes),
+                Entry::Page(page) => watch.is_affected_by(&self.arrived[page]),
+                Entry::Invalidated(ranges) => {
                     let mut pages = watch.lines.keys();
-                    pages.any(|page| runs.iter().any(|run| run.contains(*page)))
+                    pages.any(|page| ranges.iter().any(|range| range.contains(*page)))
                 }
-                Entry::Own(..)
+                Entry::CommitResult(..)
                 | Entry::Joined(_)
                 | Entry::Left(_)
                 | Entry::Members(_)
-                | Entry::End(_) => false,
+                | Entry::GroupEnd(_) => false,
             });
-        watch.noticed = self.finished;
+        watch.checked_len = self.complete_len;
     }
 
     /// The queue was merged, and all of it had been looked at.
-    pub(super) fn skip_noticed(&mut self) {
+    pub(super) fn mark_checked(&mut self) {
         if let Some(watch) = &mut self.watch {
-            watch.noticed = self.finished;
+            watch.checked_len = self.complete_len;
         }
     }
 
     /// Changes of this page are not told any more.
-    pub(super) fn lose_sight(&mut self, page: PageNumber) {
+    pub(super) fn fire_if_watched(&mut self, page: PageNumber) {
         if let Some(watch) = &mut self.watch {
-            watch.changed |= watch.lines.contains_key(&page);
+            watch.fired |= watch.lines.contains_key(&page);
         }
     }
 }

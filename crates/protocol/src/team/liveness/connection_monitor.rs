@@ -4,7 +4,7 @@
 //! Instead the client pings the leader, and any progress in either direction counts as liveness.
 
 use plurix_wire::Term;
-use plurix_wire::canary::{self, Canary};
+use plurix_wire::mutant::{self, Mutant};
 
 use super::ClusterView;
 use crate::{Span, Time};
@@ -18,7 +18,7 @@ const TIMEOUTS_UNTIL_CLOSE: u64 = 3;
 /// What the driver must do with the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConnectionAction {
-    /// Send [`LineRequest::Ping`](plurix_wire::message::recovery_line::LineRequest::Ping).
+    /// Send [`TeamCheckpointRequest::Ping`](plurix_wire::message::team_checkpoint::TeamCheckpointRequest::Ping).
     Ping,
     /// Close the connection and connect again.
     Reconnect,
@@ -62,7 +62,7 @@ impl ConnectionMonitor {
             self.progressed = now;
         }
         let is_silent = now.since(self.progressed).0 > timeout.saturating_mul(TIMEOUTS_UNTIL_CLOSE);
-        if (cluster.term > self.term || is_silent) && !canary::strikes(Canary::NoCheckpointTimeout)
+        if (cluster.term > self.term || is_silent) && !mutant::triggers(Mutant::NoCheckpointTimeout)
         {
             return Some(ConnectionAction::Reconnect);
         }

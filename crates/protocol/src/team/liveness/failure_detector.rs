@@ -26,7 +26,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use plurix_wire::canary::{self, Canary};
+use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{Incarnation, Rank};
 
 use super::ClusterView;
@@ -80,7 +80,7 @@ pub enum Verdict {
 struct Link {
     rank: Rank,
     peer: Participant,
-    heard: Time,
+    last_received: Time,
     /// Start of the latest probe of the current silence.
     probe_started: Option<Time>,
     /// Whether the latest completed probe of the current silence failed.
@@ -112,7 +112,7 @@ impl FailureDetector {
             .map(|(rank, peer)| Link {
                 rank,
                 peer: *peer,
-                heard: now,
+                last_received: now,
                 probe_started: None,
                 is_unreachable: false,
             });
@@ -129,7 +129,7 @@ impl FailureDetector {
     }
 
     /// Records that bytes arrived from `rank`. A part of a message counts.
-    pub fn heard(&mut self, now: Time, rank: Rank) {
+    pub fn on_received(&mut self, now: Time, rank: Rank) {
         if let Some(link) = self.links.iter_mut().find(|link| link.rank == rank) {
             link.reset(now);
         }
@@ -167,7 +167,7 @@ impl FailureDetector {
         }
         let has_failed = |link: &&Link| !cluster.members.contains(&link.peer.incarnation);
         if let Some(link) = self.links.iter().find(has_failed)
-            && !canary::strikes(Canary::IgnoreMembership)
+            && !mutant::triggers(Mutant::IgnoreMembership)
         {
             return Some(Verdict::PeerFailed(link.rank));
         }
@@ -185,20 +185,20 @@ impl FailureDetector {
             if is_remote && sends_heartbeats {
                 self.actions.push_back(PeerAction::Heartbeat(link.rank));
             }
-            if now.since(link.probe_started.unwrap_or(link.heard)) >= timeout {
+            if now.since(link.probe_started.unwrap_or(link.last_received)) >= timeout {
                 link.probe_started = Some(now);
                 self.actions.push_back(PeerAction::Probe(link.rank));
             }
         }
         self.check_links(now)
-            .filter(|_| !canary::strikes(Canary::IgnoreLinkSilence))
+            .filter(|_| !mutant::triggers(Mutant::IgnoreLinkSilence))
     }
 
     fn check_links(&self, now: Time) -> Option<Verdict> {
         let Span(timeout) = self.failure_timeout;
         let unreachable = || self.links.iter().filter(|link| link.is_unreachable);
-        let lost_hosts: BTreeSet<u16> = unreachable().map(|link| link.peer.host).collect();
-        let is_minority = 2 * (self.hosts - lost_hosts.len() as u64) < self.hosts;
+        let unreachable_hosts: BTreeSet<u16> = unreachable().map(|link| link.peer.host).collect();
+        let is_minority = 2 * (self.hosts - unreachable_hosts.len() as u64) < self.hosts;
         // If several hosts qualify, the highest leaves first, and the others reconsider afterwards.
         let stagger = timeout / self.hosts * (self.hosts - 1 - u64::from(self.own.host));
         let excluded = unreachable().find(|link| {
@@ -209,12 +209,14 @@ impl FailureDetector {
             } else {
                 EXCLUDE_LOWER
             };
-            now.since(link.heard).0 > timeout.saturating_mul(timeouts).saturating_add(stagger)
+            now.since(link.last_received).0
+                > timeout.saturating_mul(timeouts).saturating_add(stagger)
         });
         if let Some(link) = excluded {
             return Some(Verdict::Excluded(link.rank));
         }
-        let is_stalled = |link: &&Link| now.since(link.heard).0 > timeout.saturating_mul(STALLED);
+        let is_stalled =
+            |link: &&Link| now.since(link.last_received).0 > timeout.saturating_mul(STALLED);
         let stalled = self.links.iter().find(is_stalled);
         stalled.map(|link| Verdict::LinkStalled(link.rank))
     }
@@ -222,7 +224,7 @@ impl FailureDetector {
 
 impl Link {
     fn reset(&mut self, now: Time) {
-        self.heard = now;
+        self.last_received = now;
         self.probe_started = None;
         self.is_unreachable = false;
     }
@@ -278,7 +280,7 @@ mod tests {
                     while let Some(action) = self.detectors[index].poll() {
                         match action {
                             PeerAction::Heartbeat(to) if delivers(own, to.0) => {
-                                self.detectors[usize::from(to.0)].heard(self.now, Rank(own));
+                                self.detectors[usize::from(to.0)].on_received(self.now, Rank(own));
                             }
                             PeerAction::Heartbeat(_) => {}
                             PeerAction::Probe(to) => {

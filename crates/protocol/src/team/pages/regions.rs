@@ -1,17 +1,17 @@
 //! The regions of one consistency model, and a table with what its protocol knows of each page.
 
-use plurix_wire::message::PageRun;
+use plurix_wire::message::PageRange;
 use plurix_wire::{PageNumber, Rank};
 
-use super::tally::Tally;
+use super::stat_counter::StatCounter;
 use super::{Placement, Region};
 use crate::page_set::PageSet;
 
 /// Pages of a first-touch region are managed by one rank in runs of this many, so that what is asked for a
 /// run mostly goes to one manager.
-const MANAGED_PAGES: u32 = 256;
+const MANAGER_CHUNK_PAGES: u32 = 256;
 /// To close so many pages that are closed already costs less than to begin anew behind them.
-const GAP_PAGES_MAX: u32 = 64;
+const MAX_GAP_PAGES: u32 = 64;
 
 /// `E` is what is known of one page.
 #[derive(Debug, Clone, Default, Hash)]
@@ -21,7 +21,7 @@ pub(super) struct Regions<E> {
     /// Ascending by page.
     regions: Vec<(Region, Vec<E>)>,
     /// Of each of them, how many pages this station was told of because others have changed them, or want to.
-    told: Vec<Tally>,
+    invalidations: Vec<StatCounter>,
 }
 
 impl<E: Copy> Regions<E> {
@@ -30,7 +30,7 @@ impl<E: Copy> Regions<E> {
             rank,
             size,
             regions: Vec::new(),
-            told: Vec::new(),
+            invalidations: Vec::new(),
         }
     }
 
@@ -38,72 +38,73 @@ impl<E: Copy> Regions<E> {
         self.regions.is_empty()
     }
 
-    /// Adds a region that [is apart](Self::is_apart) from the others. Of each page `fresh` is told where the
+    /// Adds a region that [is apart](Self::is_disjoint) from the others. Of each page `new_entry` is told where the
     /// placement has it, if that says so, and who manages it.
-    pub(super) fn add(&mut self, region: Region, fresh: impl Fn(Option<Rank>, Rank) -> E) {
-        let entry = |at| fresh(self.place(&region, at), self.manager_at(at));
-        let entries = (0..region.run.count).map(entry).collect();
-        let place = self
+    pub(super) fn add(&mut self, region: Region, new_entry: impl Fn(Option<Rank>, Rank) -> E) {
+        let entry = |at| new_entry(self.initial_rank(&region, at), self.manager_at(at));
+        let entries = (0..region.range.count).map(entry).collect();
+        let index = self
             .regions
-            .partition_point(|(other, _)| other.run.first < region.run.first);
-        self.regions.insert(place, (region, entries));
-        self.told.insert(place, Tally::default());
+            .partition_point(|(other, _)| other.range.first < region.range.first);
+        self.regions.insert(index, (region, entries));
+        self.invalidations.insert(index, StatCounter::default());
     }
 
     /// Others have changed these pages, or want to.
-    pub(super) fn tell(&mut self, run: PageRun) {
-        if let Some((region, _)) = self.index(run.first) {
-            self.told[region].add(run.count);
+    pub(super) fn count_invalidations(&mut self, range: PageRange) {
+        if let Some((region, _)) = self.index(range.first) {
+            self.invalidations[region].add(range.count);
         }
     }
 
-    /// Of how many pages of each region this station was [told](Self::tell).
-    pub(super) fn told(&self) -> impl Iterator<Item = (PageRun, u64)> {
-        let regions = self.regions.iter().map(|(region, _)| region.run);
-        regions.zip(self.told.iter().map(|told| told.0))
+    /// Of how many pages of each region this station was [told](Self::count_invalidations).
+    pub(super) fn invalidation_counts(&self) -> impl Iterator<Item = (PageRange, u64)> {
+        let regions = self.regions.iter().map(|(region, _)| region.range);
+        regions.zip(self.invalidations.iter().map(|count| count.0))
     }
 
     /// Whether a region has pages, and none in common with these.
-    pub(super) fn is_apart(&self, region: &Region) -> bool {
-        let end = |region: &Region| u64::from(region.run.first.0) + u64::from(region.run.count);
+    pub(super) fn is_disjoint(&self, region: &Region) -> bool {
+        let end = |region: &Region| u64::from(region.range.first.0) + u64::from(region.range.count);
         let overlaps = |other: &Region| {
-            u64::from(other.run.first.0) < end(region) && u64::from(region.run.first.0) < end(other)
+            u64::from(other.range.first.0) < end(region)
+                && u64::from(region.range.first.0) < end(other)
         };
-        region.run.count > 0
+        region.range.count > 0
             && end(region) <= 1 << 32
-            && region.unit.is_power_of_two()
+            && region.block_pages.is_power_of_two()
             && !self.regions.iter().any(|(other, _)| overlaps(other))
     }
 
     /// Where page `at` of a region is kept at first, unless that is decided by who touches it.
-    fn place(&self, region: &Region, at: u32) -> Option<Rank> {
+    fn initial_rank(&self, region: &Region, at: u32) -> Option<Rank> {
         let size = u64::from(self.size);
         let rank = match region.placement {
             Placement::FirstTouch => return None,
-            Placement::Block => u64::from(at) * size / u64::from(region.run.count),
+            Placement::Block => u64::from(at) * size / u64::from(region.range.count),
             Placement::Cyclic(pages) => u64::from(at / pages.max(1)) % size,
         };
         Some(Rank(rank as u16))
     }
 
     fn manager_at(&self, at: u32) -> Rank {
-        Rank((at / MANAGED_PAGES % u32::from(self.size)) as u16)
+        Rank((at / MANAGER_CHUNK_PAGES % u32::from(self.size)) as u16)
     }
 
     /// Whether all pages of a run belong to these, to one region or to several side by side.
-    pub(super) fn hold(&self, run: PageRun) -> bool {
+    pub(super) fn contains(&self, range: PageRange) -> bool {
         let (mut page, end) = (
-            u64::from(run.first.0),
-            u64::from(run.first.0) + u64::from(run.count),
+            u64::from(range.first.0),
+            u64::from(range.first.0) + u64::from(range.count),
         );
         while page < end {
             let region = u32::try_from(page).ok().map(PageNumber);
             let Some(region) = region.and_then(|page| self.region(page)) else {
                 return false;
             };
-            page = u64::from(region.run.first.0) + u64::from(region.run.count);
+            page = u64::from(region.range.first.0) + u64::from(region.range.count);
         }
-        run.count > 0
+        range.count > 0
     }
 
     /// The region that a page belongs to.
@@ -124,96 +125,100 @@ impl<E: Copy> Regions<E> {
     /// All pages of all regions, ascending.
     pub(super) fn entries(&self) -> impl Iterator<Item = (PageNumber, E)> {
         let regions = self.regions.iter();
-        regions.flat_map(|(region, entries)| region.run.pages().zip(entries.iter().copied()))
+        regions.flat_map(|(region, entries)| region.range.pages().zip(entries.iter().copied()))
     }
 
     /// Who knows first where a page of a first-touch region is.
     pub(super) fn manager(&self, page: PageNumber) -> Option<Rank> {
         let region = self.region(page)?;
-        Some(self.manager_at(page.0 - region.run.first.0))
+        Some(self.manager_at(page.0 - region.range.first.0))
     }
 
-    /// Pages `first..` of its region, at most `most` of them, as far as `holds` is true of each and
+    /// Pages `first..` of its region, at most `max_pages` of them, as far as `predicate` is true of each and
     /// they have the same manager. The first one is taken for granted.
-    pub(super) fn run(
+    pub(super) fn range_while(
         &self,
         first: PageNumber,
-        most: u32,
-        mut holds: impl FnMut(E) -> bool,
-    ) -> PageRun {
+        max_pages: u32,
+        mut predicate: impl FnMut(E) -> bool,
+    ) -> PageRange {
         let mut count = 1;
         if let Some((region, at)) = self.index(first) {
             let entries = &self.regions[region].1;
-            let managed = MANAGED_PAGES as usize - at % MANAGED_PAGES as usize;
-            let end = entries.len().min(at + managed).min(at + most as usize);
+            let managed = MANAGER_CHUNK_PAGES as usize - at % MANAGER_CHUNK_PAGES as usize;
+            let end = entries.len().min(at + managed).min(at + max_pages as usize);
             let more = entries.get(at + 1..end).unwrap_or(&[]);
-            count += more.iter().take_while(|entry| holds(**entry)).count() as u32;
+            count += more.iter().take_while(|entry| predicate(**entry)).count() as u32;
         }
-        PageRun::new(first, count)
+        PageRange::new(first, count)
     }
 
     /// The unit that a page belongs to.
-    pub(super) fn unit(&self, page: PageNumber) -> PageRun {
-        self.neighbours(page, 1)
+    pub(super) fn block(&self, page: PageNumber) -> PageRange {
+        self.aligned_block(page, 1)
     }
 
-    /// The unit that a page belongs to, or a larger one of `least` pages, a power of two.
-    pub(super) fn neighbours(&self, page: PageNumber, least: u32) -> PageRun {
+    /// The unit that a page belongs to, or a larger one of `min_pages` pages, a power of two.
+    pub(super) fn aligned_block(&self, page: PageNumber, min_pages: u32) -> PageRange {
         let Some(region) = self.region(page) else {
             return page.into();
         };
-        let unit = region.unit.max(least);
-        let at = page.0 - region.run.first.0;
-        let begin = at / unit * unit;
-        let first = PageNumber(region.run.first.0 + begin);
-        PageRun::new(first, unit.min(region.run.count - begin))
+        let size = region.block_pages.max(min_pages);
+        let at = page.0 - region.range.first.0;
+        let begin = at / size * size;
+        let first = PageNumber(region.range.first.0 + begin);
+        PageRange::new(first, size.min(region.range.count - begin))
     }
 
-    /// This station's part of a cut: the `changed` pages, or all, of which it has the bytes.
-    pub(super) fn part(&self, changed: Option<&PageSet>, is_here: impl Fn(E) -> bool) -> PageSet {
-        let here = |(page, entry): (PageNumber, E)| is_here(entry).then_some(page);
-        match changed {
-            Some(changed) => {
-                let entries = changed
+    /// This station's part of a cut: the `dirty` pages, or all, of which it has the bytes.
+    pub(super) fn checkpoint_shard(
+        &self,
+        dirty: Option<&PageSet>,
+        is_resident: impl Fn(E) -> bool,
+    ) -> PageSet {
+        let resident = |(page, entry): (PageNumber, E)| is_resident(entry).then_some(page);
+        match dirty {
+            Some(dirty) => {
+                let entries = dirty
                     .iter()
                     .filter_map(|page| Some((page, self.get(page)?)));
-                entries.filter_map(here).collect()
+                entries.filter_map(resident).collect()
             }
-            None => self.entries().filter_map(here).collect(),
+            None => self.entries().filter_map(resident).collect(),
         }
     }
 
     /// Runs of these pages, which ascend and are to be opened or closed, and of what lies between them if that
-    /// is short and `is_so` already: so the memory has fewer runs to change.
-    pub(super) fn with_gaps(
+    /// is short and `has_target_access` already: so the memory has fewer runs to change.
+    pub(super) fn coalesce(
         &self,
         pages: Vec<PageNumber>,
-        is_so: impl Fn(E) -> bool,
-    ) -> Vec<PageRun> {
-        let is_so = |page| self.get(PageNumber(page)).is_some_and(&is_so);
-        let mut runs: Vec<PageRun> = Vec::new();
-        for run in PageRun::compact(pages) {
-            let end = run.first.0 + (run.count - 1);
-            match runs.last_mut() {
+        has_target_access: impl Fn(E) -> bool,
+    ) -> Vec<PageRange> {
+        let has_target_access = |page| self.get(PageNumber(page)).is_some_and(&has_target_access);
+        let mut ranges: Vec<PageRange> = Vec::new();
+        for range in PageRange::coalesce(pages) {
+            let end = range.first.0 + (range.count - 1);
+            match ranges.last_mut() {
                 Some(last)
-                    if run.first.0 - last.first.0 - last.count <= GAP_PAGES_MAX
-                        && (last.first.0 + last.count..run.first.0).all(is_so) =>
+                    if range.first.0 - last.first.0 - last.count <= MAX_GAP_PAGES
+                        && (last.first.0 + last.count..range.first.0).all(has_target_access) =>
                 {
                     last.count = end - last.first.0 + 1;
                 }
-                _ => runs.push(run),
+                _ => ranges.push(range),
             }
         }
-        runs
+        ranges
     }
 
     fn index(&self, page: PageNumber) -> Option<(usize, usize)> {
         let after = self
             .regions
-            .partition_point(|(region, _)| region.run.first <= page);
+            .partition_point(|(region, _)| region.range.first <= page);
         let index = after.checked_sub(1)?;
         let (region, entries) = &self.regions[index];
-        let at = (page.0 - region.run.first.0) as usize;
+        let at = (page.0 - region.range.first.0) as usize;
         (at < entries.len()).then_some((index, at))
     }
 }
@@ -225,36 +230,36 @@ mod tests {
 
     fn region(first: u32, count: u32, placement: Placement) -> Region {
         Region {
-            run: PageRun::new(PageNumber(first), count),
+            range: PageRange::new(PageNumber(first), count),
             consistency: Consistency::default(),
-            unit: 4,
+            block_pages: 4,
             placement,
         }
     }
 
     /// Places and managers of a region's pages, in a team of three.
-    fn places(placement: Placement, count: u32) -> Vec<(Option<u16>, u16)> {
+    fn placements(placement: Placement, count: u32) -> Vec<(Option<u16>, u16)> {
         let mut regions = Regions::new(Rank(1), 3);
-        regions.add(region(10, count, placement), |place, manager| {
-            (place.map(|rank| rank.0), manager.0)
+        regions.add(region(10, count, placement), |rank, manager| {
+            (rank.map(|rank| rank.0), manager.0)
         });
         regions.entries().map(|(_, entry)| entry).collect()
     }
 
     #[test]
-    fn placement_says_where_pages_are() {
+    fn placement_determines_initial_rank_and_manager() {
         let some = |ranks: &[u16]| {
             ranks
                 .iter()
                 .map(|rank| (Some(*rank), 0))
                 .collect::<Vec<_>>()
         };
-        assert_eq!(places(Placement::Block, 6), some(&[0, 0, 1, 1, 2, 2]));
+        assert_eq!(placements(Placement::Block, 6), some(&[0, 0, 1, 1, 2, 2]));
         assert_eq!(
-            places(Placement::Cyclic(2), 7),
+            placements(Placement::Cyclic(2), 7),
             some(&[0, 0, 1, 1, 2, 2, 0])
         );
-        let managed = places(Placement::FirstTouch, 600);
+        let managed = placements(Placement::FirstTouch, 600);
         assert_eq!(
             [managed[255], managed[256], managed[599]],
             [(None, 0), (None, 1), (None, 2)]
@@ -266,11 +271,11 @@ mod tests {
         let mut regions = Regions::new(Rank(0), 1);
         let mut add = |first, count| {
             let region = region(first, count, Placement::FirstTouch);
-            let is_apart = regions.is_apart(&region);
-            if is_apart {
+            let is_disjoint = regions.is_disjoint(&region);
+            if is_disjoint {
                 regions.add(region, |_, _| ());
             }
-            is_apart
+            is_disjoint
         };
         assert!(add(10, 10));
         assert!(!add(19, 1));
@@ -280,22 +285,24 @@ mod tests {
         assert!(!add(30, 0));
         assert!(regions.get(PageNumber(4)).is_none());
         assert!(regions.get(PageNumber(21)).is_none());
-        assert_eq!(regions.region(PageNumber(20)).unwrap().run.count, 1);
+        assert_eq!(regions.region(PageNumber(20)).unwrap().range.count, 1);
     }
 
     #[test]
-    fn a_run_ends_with_its_region_its_manager_and_its_kind() {
+    fn range_stops_at_region_end_manager_change_or_predicate() {
         let mut regions = Regions::new(Rank(0), 2);
         regions.add(region(0, 600, Placement::FirstTouch), |_, _| true);
-        let run = |regions: &Regions<bool>, first, most| {
-            regions.run(PageNumber(first), most, |entry| entry).count
+        let range = |regions: &Regions<bool>, first, max_pages| {
+            regions
+                .range_while(PageNumber(first), max_pages, |entry| entry)
+                .count
         };
-        assert_eq!(run(&regions, 0, 10), 10);
-        assert_eq!(run(&regions, 250, 100), 6);
-        assert_eq!(run(&regions, 590, 100), 10);
+        assert_eq!(range(&regions, 0, 10), 10);
+        assert_eq!(range(&regions, 250, 100), 6);
+        assert_eq!(range(&regions, 590, 100), 10);
         *regions.get_mut(PageNumber(3)).unwrap() = false;
-        assert_eq!(run(&regions, 0, 10), 3);
-        assert_eq!(regions.unit(PageNumber(7)).first, PageNumber(4));
-        assert_eq!(regions.unit(PageNumber(599)).count, 4);
+        assert_eq!(range(&regions, 0, 10), 3);
+        assert_eq!(regions.block(PageNumber(7)).first, PageNumber(4));
+        assert_eq!(regions.block(PageNumber(599)).count, 4);
     }
 }

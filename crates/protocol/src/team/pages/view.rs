@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use plurix_wire::diff::{DiffsBuilder, PageDiff};
-use plurix_wire::message::PageRun;
+use plurix_wire::message::PageRange;
 use plurix_wire::{PAGE_BYTES, PageBytes, PageNumber};
 
 /// What the program may do with a page without the protocol.
@@ -23,19 +23,19 @@ pub enum Access {
 pub trait View {
     /// Changes what the program may do with the pages of a run, all of which were
     /// [filled](Self::fill).
-    fn set_access(&mut self, run: PageRun, access: Access);
+    fn set_access(&mut self, range: PageRange, access: Access);
 
     /// Changes what the program may do with pages, which ascend.
-    fn set_each(&mut self, pages: impl IntoIterator<Item = PageNumber>, access: Access) {
-        for run in PageRun::compact(pages) {
-            self.set_access(run, access);
+    fn set_access_each(&mut self, pages: impl IntoIterator<Item = PageNumber>, access: Access) {
+        for range in PageRange::coalesce(pages) {
+            self.set_access(range, access);
         }
     }
 
     /// Opens pages that nobody has ever stored to: they are zeros. Where [stations have the same memory](super::PageTable), others may be
     /// storing to them already.
-    fn open_new(&mut self, run: PageRun, access: Access) {
-        self.set_access(run, access);
+    fn map_new(&mut self, range: PageRange, access: Access) {
+        self.set_access(range, access);
     }
 
     /// Sets all bytes of a page with [`Access::None`], to zero if there are none.
@@ -43,26 +43,26 @@ pub trait View {
 
     /// Fills pages with [`Access::None`] and opens them, which memory may do at once. `bytes` are those of
     /// all pages, one after the other; without any they are zero.
-    fn bring(&mut self, run: PageRun, bytes: &[u8], access: Access) {
+    fn install(&mut self, range: PageRange, bytes: &[u8], access: Access) {
         let (pages, _) = bytes.as_chunks();
         let bytes = pages.iter().map(Some).chain(std::iter::repeat(None));
-        for (page, bytes) in run.pages().zip(bytes) {
+        for (page, bytes) in range.pages().zip(bytes) {
             self.fill(page, bytes);
         }
-        self.set_access(run, access);
+        self.set_access(range, access);
     }
 
     /// Copies a page. Of bytes that the program is storing, either value may be found.
     fn copy_out(&self, page: PageNumber, into: &mut PageBytes);
 
     /// Copies all pages of a run, as [`copy_out`](Self::copy_out) does.
-    fn copy_run(&self, run: PageRun) -> Bytes {
-        let mut bytes = BytesMut::with_capacity(run.count as usize * PAGE_BYTES);
-        for page in run.pages() {
-            let begin = bytes.len();
+    fn copy_range(&self, range: PageRange) -> Bytes {
+        let mut bytes = BytesMut::with_capacity(range.count as usize * PAGE_BYTES);
+        for page in range.pages() {
+            let start = bytes.len();
             // Page by page: to clear all of it first would take it through the cache twice.
-            bytes.resize(begin + PAGE_BYTES, 0);
-            if let Some(into) = bytes[begin..].first_chunk_mut() {
+            bytes.resize(start + PAGE_BYTES, 0);
+            if let Some(into) = bytes[start..].first_chunk_mut() {
                 self.copy_out(page, into);
             }
         }
@@ -70,9 +70,9 @@ pub trait View {
     }
 
     /// Keeps the bytes of a page that the program cannot store to.
-    fn keep_twin(&mut self, page: PageNumber);
+    fn create_twin(&mut self, page: PageNumber);
 
-    /// Appends what has changed since [`keep_twin`](Self::keep_twin) in a page that the program
+    /// Appends what has changed since [`create_twin`](Self::create_twin) in a page that the program
     /// cannot store to, and forgets the twin; returns whether anything has.
     fn take_diff(&mut self, page: PageNumber, into: &mut DiffsBuilder) -> bool;
 

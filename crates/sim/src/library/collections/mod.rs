@@ -8,17 +8,17 @@ use plurix::collections::{HeapBTreeMap, HeapCell, HeapQueue, HeapVec};
 use plurix::{Error, Result, Station, Transaction};
 use plurix_protocol::Span;
 
-use super::program::{Draws, Program};
-use super::report::{Desk, Report};
+use super::program::{Program, ProgramRandom};
+use super::report::{Env, Report};
 use crate::oracle::collections::unordered::Unordered;
-use crate::oracle::collections::{Answer, Operation, Place, SHELVES, TOKENS};
+use crate::oracle::collections::{Container, GROUPS, OpResult, Operation, TOKENS};
 use crate::random::Random;
 
 const ORACLE: &str = "collections";
 /// Keys are below this, so that a map has several levels: its values are large.
 const KEYS: u64 = 400;
 /// A value of the map, which is its first word in all of them.
-type Wide = [u64; 8];
+type WideValue = [u64; 8];
 
 /// The program of one station.
 #[derive(Debug)]
@@ -26,36 +26,36 @@ pub(super) struct Collections;
 
 /// One set of collections.
 #[derive(Debug, Clone, Copy)]
-struct Shelf {
+struct CollectionSet {
     vec: HeapVec<u64>,
-    map: HeapBTreeMap<u64, Wide>,
+    map: HeapBTreeMap<u64, WideValue>,
     queue: HeapQueue<u64>,
     cell: HeapCell<u64>,
 }
 
 /// Both sets; made by whoever comes first.
-fn shelves(tx: &mut Transaction<'_>) -> Result<[Shelf; SHELVES]> {
+fn collection_sets(tx: &mut Transaction<'_>) -> Result<[CollectionSet; GROUPS]> {
     let is_new = tx.find_root::<u64>("cell 1")?.is_none();
-    let mut shelf = |number| {
-        Ok::<_, Error>(Shelf {
+    let mut set = |number| {
+        Ok::<_, Error>(CollectionSet {
             vec: tx.named(&format!("vec {number}"))?,
             map: tx.named(&format!("map {number}"))?,
             queue: tx.named(&format!("queue {number}"))?,
             cell: tx.named(&format!("cell {number}"))?,
         })
     };
-    let shelves = [shelf(0)?, shelf(1)?];
+    let sets = [set(0)?, set(1)?];
     if is_new {
-        shelves[1].queue.extend(tx, 0..TOKENS)?;
+        sets[1].queue.extend(tx, 0..TOKENS)?;
     }
-    Ok(shelves)
+    Ok(sets)
 }
 
-fn draw(random: &mut Random, value: u64) -> Operation {
+fn random_operation(random: &mut Random, value: u64) -> Operation {
     let key = random.below(KEYS);
-    let count = random.log_within(1..60);
+    let count = random.log_uniform(1..60);
     let index = random.below(200);
-    let [from, to] = [0; 2].map(|_| random.pick(&Place::ALL));
+    let [from, to] = [0; 2].map(|_| random.pick(&Container::ALL));
     match random.below(42) {
         0..3 => Operation::Push(value),
         3..5 => Operation::Pop,
@@ -67,18 +67,18 @@ fn draw(random: &mut Random, value: u64) -> Operation {
         10 => Operation::ReadVec,
         11..14 => Operation::Insert(key, value),
         14..16 => Operation::InsertBlindly(key, value),
-        16 => Operation::InsertRun(key, count),
+        16 => Operation::InsertRange(key, count),
         17..19 => Operation::Remove(key),
-        19..21 => Operation::RemoveRun(key, count),
+        19..21 => Operation::RemoveRange(key, count),
         21..23 => Operation::Find(key),
         23 => Operation::Range(key, key + count, random.chance(50)),
         24 => Operation::PopFirst,
         25 => Operation::PopLast,
         26 if random.chance(20) => Operation::ClearMap,
         26..30 => Operation::Enqueue(value),
-        30 => Operation::EnqueueRun(key, count),
+        30 => Operation::EnqueueMany(key, count),
         31..34 => Operation::Dequeue,
-        34 => Operation::DequeueRun(count),
+        34 => Operation::DequeueMany(count),
         35 if random.chance(30) => Operation::ReadQueue,
         35 => Operation::Peek,
         36 => Operation::Swap(value),
@@ -91,34 +91,34 @@ fn draw(random: &mut Random, value: u64) -> Operation {
 }
 
 /// What a transaction is about.
-fn program(random: &mut Random, value: impl Fn(u64) -> u64) -> Vec<Operation> {
-    let count = random.log_within(1..6);
+fn random_transaction(random: &mut Random, value: impl Fn(u64) -> u64) -> Vec<Operation> {
+    let count = random.log_uniform(1..6);
     if random.chance(30) {
-        let mut carried = || [0; 2].map(|_| random.pick(&Place::ALL));
+        let mut pick_pair = || [0; 2].map(|_| random.pick(&Container::ALL));
         let moves = (0..count)
-            .map(|_| carried())
+            .map(|_| pick_pair())
             .map(|[from, to]| Operation::Move(from, to));
         return moves.collect();
     }
     // Some are about what lies on the shelves, some about the rest, a few about both.
-    let loose = random.pick(&[0, 0, 50, 100]);
-    let mut one = |step| match random.chance(loose) {
-        true => Operation::Unordered(unordered::draw(random, value(step))),
-        false => draw(random, value(step)),
+    let unordered_percent = random.pick(&[0, 0, 50, 100]);
+    let mut one = |step| match random.chance(unordered_percent) {
+        true => Operation::Unordered(unordered::random_operation(random, value(step))),
+        false => random_operation(random, value(step)),
     };
     (0..count).map(&mut one).collect()
 }
 
-fn option(value: Option<u64>) -> Answer {
+fn option(value: Option<u64>) -> OpResult {
     value.into_iter().collect()
 }
 
-fn entry(entry: Option<(u64, Wide)>) -> Answer {
+fn entry(entry: Option<(u64, WideValue)>) -> OpResult {
     entry.map_or_else(Vec::new, |(key, value)| vec![key, value[0]])
 }
 
-impl Shelf {
-    fn answer(self, tx: &mut Transaction<'_>, operation: Operation) -> Result<Answer> {
+impl CollectionSet {
+    fn apply(self, tx: &mut Transaction<'_>, operation: Operation) -> Result<OpResult> {
         let Self {
             vec,
             map,
@@ -140,13 +140,13 @@ impl Shelf {
                 option(map.insert(tx, key, wide(value))?.map(|old| old[0]))
             }
             Operation::InsertBlindly(key, value) => vec![map.set(tx, key, wide(value))?.into()],
-            Operation::InsertRun(from, count) => {
+            Operation::InsertRange(from, count) => {
                 let keys = from..from + count;
                 map.extend(tx, keys.map(|key| (key, wide(key))))
                     .map(nothing)?
             }
             Operation::Remove(key) => option(map.remove(tx, key)?.map(|old| old[0])),
-            Operation::RemoveRun(from, count) => {
+            Operation::RemoveRange(from, count) => {
                 let mut removed = Vec::new();
                 for key in from..from + count {
                     removed.extend(map.remove(tx, key)?.map(|old| old[0]));
@@ -160,11 +160,11 @@ impl Shelf {
             Operation::PopLast => entry(map.pop_last(tx)?),
             Operation::ClearMap => map.clear(tx).map(nothing)?,
             Operation::Enqueue(value) => queue.push(tx, value).map(nothing)?,
-            Operation::EnqueueRun(from, count) => {
+            Operation::EnqueueMany(from, count) => {
                 queue.extend(tx, from..from + count).map(nothing)?
             }
             Operation::Dequeue => option(queue.pop(tx)?),
-            Operation::DequeueRun(limit) => queue.drain(tx, limit as usize)?,
+            Operation::DequeueMany(limit) => queue.drain(tx, limit as usize)?,
             Operation::Peek => option(queue.peek(tx)?.copied()),
             Operation::ReadQueue => queue
                 .iter(tx)?
@@ -174,7 +174,7 @@ impl Shelf {
             Operation::Store(value) => cell.set(tx, value).map(nothing)?,
             Operation::Load => vec![cell.get(tx)?],
             Operation::Lengths => vec![vec.len(tx)?, map.len(tx)?, queue.len(tx)?],
-            Operation::Move(from, to) => option(self.carry(tx, from, to)?),
+            Operation::Move(from, to) => option(self.move_token(tx, from, to)?),
             Operation::Tokens => {
                 let mut all = self.all(tx)?;
                 all.sort_unstable();
@@ -185,24 +185,29 @@ impl Shelf {
         })
     }
 
-    fn carry(self, tx: &mut Transaction<'_>, from: Place, to: Place) -> Result<Option<u64>> {
+    fn move_token(
+        self,
+        tx: &mut Transaction<'_>,
+        from: Container,
+        to: Container,
+    ) -> Result<Option<u64>> {
         let found = match from {
-            Place::Vec => self.vec.pop(tx)?,
-            Place::Map => self.map.pop_first(tx)?.map(|(_, value)| value[0]),
-            Place::Queue => self.queue.pop(tx)?,
+            Container::Vec => self.vec.pop(tx)?,
+            Container::Map => self.map.pop_first(tx)?.map(|(_, value)| value[0]),
+            Container::Queue => self.queue.pop(tx)?,
         };
         let Some(token) = found else {
             return Ok(None);
         };
         match to {
-            Place::Vec => drop(self.vec.push(tx, token)?),
-            Place::Map => drop(self.map.insert(tx, token, [token; 8])?),
-            Place::Queue => self.queue.push(tx, token)?,
+            Container::Vec => drop(self.vec.push(tx, token)?),
+            Container::Map => drop(self.map.insert(tx, token, [token; 8])?),
+            Container::Queue => self.queue.push(tx, token)?,
         }
         Ok(Some(token))
     }
 
-    fn all(self, tx: &Transaction<'_>) -> Result<Answer> {
+    fn all(self, tx: &Transaction<'_>) -> Result<OpResult> {
         let mut all = self.vec.to_vec(tx)?;
         for entry in self.map.iter(tx)? {
             all.push(entry?.1[0]);
@@ -214,7 +219,7 @@ impl Shelf {
     }
 }
 
-fn pairs<'t>(entries: impl Iterator<Item = Result<(&'t u64, &'t Wide)>>) -> Result<Answer> {
+fn pairs<'t>(entries: impl Iterator<Item = Result<(&'t u64, &'t WideValue)>>) -> Result<OpResult> {
     let mut all = Vec::new();
     for entry in entries {
         let (key, value) = entry?;
@@ -225,63 +230,68 @@ fn pairs<'t>(entries: impl Iterator<Item = Result<(&'t u64, &'t Wide)>>) -> Resu
 
 /// What a program does beside its operations.
 #[derive(Debug, Default)]
-struct Whims {
+struct TxOptions {
     /// It has changed its mind.
-    gives_up: bool,
+    aborts: bool,
     /// It computes between the operations.
     think: Option<Span>,
     /// It counts the tokens.
-    counts: bool,
+    checks_tokens: bool,
 }
 
 /// Does the operations in one transaction, and says what they returned.
-fn act(station: &mut Station, desk: &Desk, operations: &[Operation], whims: &Whims) -> Result<()> {
-    desk.transaction(station, |record| {
-        let shelves = shelves(record.tx)?;
+fn run_operations(
+    station: &mut Station,
+    env: &Env,
+    operations: &[Operation],
+    options: &TxOptions,
+) -> Result<()> {
+    env.transaction(station, |recorded| {
+        let sets = collection_sets(recorded.tx)?;
         let mut answers = Vec::with_capacity(operations.len());
         for operation in operations {
-            let shelf = match operation {
-                Operation::Move(..) | Operation::Tokens => shelves[1],
-                _ => shelves[0],
+            let set = match operation {
+                Operation::Move(..) | Operation::Tokens => sets[1],
+                _ => sets[0],
             };
             let answer = match operation {
-                Operation::Unordered(operation) => unordered::answer(record.tx, *operation),
-                _ => shelf.answer(record.tx, *operation),
+                Operation::Unordered(operation) => unordered::apply(recorded.tx, *operation),
+                _ => set.apply(recorded.tx, *operation),
             };
             answers.push((*operation, answer?));
-            if let Some(span) = whims.think {
-                desk.think(span);
+            if let Some(span) = options.think {
+                env.think(span);
             }
         }
         // Whatever becomes of the attempt, no token is missing at its snapshot.
-        if whims.counts {
-            let tokens = shelves[1].answer(record.tx, Operation::Tokens)?;
+        if options.checks_tokens {
+            let tokens = sets[1].apply(recorded.tx, Operation::Tokens)?;
             if !tokens.iter().copied().eq(0..TOKENS) {
-                let at = record.tx.snapshot();
-                desk.broken(ORACLE, format!("the tokens at {at} are {tokens:?}"));
+                let at = recorded.tx.snapshot();
+                env.report_violation(ORACLE, format!("the tokens at {at} are {tokens:?}"));
             }
         }
-        if whims.gives_up {
-            return Err(record.abort("the program has changed its mind"));
+        if options.aborts {
+            return Err(recorded.abort("the program has changed its mind"));
         }
-        desk.report(Report::Answered(answers));
+        env.report(Report::Results(answers));
         Ok(())
     })
 }
 
 impl Program for Collections {
-    fn turn(&mut self, station: &mut Station, desk: &Desk, random: &mut Draws) -> Result<()> {
+    fn step(&mut self, station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<()> {
         let unique = random.unique();
-        let operations = program(random, |step| unique ^ step << 56);
-        let whims = Whims {
-            gives_up: random.chance(5),
+        let operations = random_transaction(random, |step| unique ^ step << 56);
+        let options = TxOptions {
+            aborts: random.chance(5),
             think: random.chance(20).then(|| random.think()),
-            counts: random.chance(10),
+            checks_tokens: random.chance(10),
         };
-        act(station, desk, &operations, &whims)
+        run_operations(station, env, &operations, &options)
     }
 
-    fn inspect(&mut self, station: &mut Station, desk: &Desk) -> Result<()> {
+    fn final_check(&mut self, station: &mut Station, env: &Env) -> Result<()> {
         let rest = [
             Unordered::ReadMap,
             Unordered::Count,
@@ -290,8 +300,8 @@ impl Program for Collections {
         ];
         let mut all = vec![Operation::ReadAll, Operation::Lengths, Operation::Tokens];
         all.extend(rest.map(Operation::Unordered));
-        act(station, desk, &all, &Whims::default())?;
-        desk.report(Report::Replay);
+        run_operations(station, env, &all, &TxOptions::default())?;
+        env.report(Report::Replay);
         Ok(())
     }
 }

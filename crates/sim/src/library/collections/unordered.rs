@@ -3,23 +3,23 @@
 use plurix::collections::{Counter, HeapBytes, HeapMap, HeapString};
 use plurix::{Result, Transaction};
 
-use super::{KEYS, Wide, option};
-use crate::oracle::collections::Answer;
-use crate::oracle::collections::unordered::{LENGTH_MAX, Unordered, sum_of, text_of};
+use super::{KEYS, WideValue, option};
+use crate::oracle::collections::OpResult;
+use crate::oracle::collections::unordered::{LENGTH_MAX, Unordered, digest_of, text_of};
 use crate::random::Random;
 
-type Map = HeapMap<u64, Wide>;
+type Map = HeapMap<u64, WideValue>;
 
-pub(super) fn draw(random: &mut Random, value: u64) -> Unordered {
+pub(super) fn random_operation(random: &mut Random, value: u64) -> Unordered {
     let key = random.below(KEYS);
-    let count = random.log_within(1..60);
+    let count = random.log_uniform(1..60);
     match random.below(30) {
         0..5 => Unordered::Insert(key, value),
-        5..7 => Unordered::InsertRun(key, count),
-        7 => Unordered::Ensure(key, value),
+        5..7 => Unordered::InsertRange(key, count),
+        7 => Unordered::GetOrInsert(key, value),
         8..11 => Unordered::Update(key, count),
         11..13 => Unordered::Remove(key),
-        13 => Unordered::RemoveRun(key, count),
+        13 => Unordered::RemoveRange(key, count),
         14 if random.chance(30) => Unordered::Retain(1 + count),
         15 if random.chance(20) => Unordered::Clear,
         14..17 => Unordered::Find(key),
@@ -29,14 +29,14 @@ pub(super) fn draw(random: &mut Random, value: u64) -> Unordered {
         23 if random.chance(10) => Unordered::Reset,
         23 => Unordered::Write(value),
         24..26 => Unordered::Append(key, count),
-        26 => Unordered::Cut(key),
+        26 => Unordered::Truncate(key),
         27 => Unordered::Fill(key as u8, count),
         28 => Unordered::ReadText,
         _ => Unordered::Lengths,
     }
 }
 
-pub(super) fn answer(tx: &mut Transaction<'_>, operation: Unordered) -> Result<Answer> {
+pub(super) fn apply(tx: &mut Transaction<'_>, operation: Unordered) -> Result<OpResult> {
     match operation {
         Unordered::Add(change) => counter(tx)?.add(tx, change)?,
         Unordered::Count => return Ok(vec![counter(tx)?.get(tx)?.cast_unsigned()]),
@@ -48,7 +48,7 @@ pub(super) fn answer(tx: &mut Transaction<'_>, operation: Unordered) -> Result<A
                 text.push_str(tx, &more)?;
             }
         }
-        Unordered::Cut(length) => {
+        Unordered::Truncate(length) => {
             let bytes = bytes(tx)?;
             if bytes.len(tx)? > length as usize {
                 bytes.truncate(tx, length as usize)?;
@@ -62,31 +62,31 @@ pub(super) fn answer(tx: &mut Transaction<'_>, operation: Unordered) -> Result<A
         }
         Unordered::ReadText => {
             let (text, bytes) = (text(tx)?, bytes(tx)?);
-            let text = sum_of(text.as_str(tx)?.as_bytes());
-            return Ok([text, sum_of(bytes.as_bytes(tx)?)].concat());
+            let text = digest_of(text.as_str(tx)?.as_bytes());
+            return Ok([text, digest_of(bytes.as_bytes(tx)?)].concat());
         }
         Unordered::Lengths => {
             let (map, text, bytes) = (map(tx)?, text(tx)?, bytes(tx)?);
             let lengths = [map.len(tx)?, text.len(tx)?, bytes.len(tx)?];
             return Ok(lengths.map(|length| length as u64).to_vec());
         }
-        of_map => return answer_of_map(tx, of_map),
+        map_operation => return apply_to_map(tx, map_operation),
     }
     Ok(Vec::new())
 }
 
-fn answer_of_map(tx: &mut Transaction<'_>, operation: Unordered) -> Result<Answer> {
+fn apply_to_map(tx: &mut Transaction<'_>, operation: Unordered) -> Result<OpResult> {
     let (map, wide) = (map(tx)?, |value| [value; 8]);
     let nothing = |()| Vec::new();
     Ok(match operation {
         Unordered::Insert(key, value) => {
             option(map.insert(tx, key, wide(value))?.map(|old| old[0]))
         }
-        Unordered::InsertRun(from, count) => {
+        Unordered::InsertRange(from, count) => {
             let entries = (from..from + count).map(|key| (key, wide(key)));
             map.extend(tx, entries).map(nothing)?
         }
-        Unordered::Ensure(key, value) => {
+        Unordered::GetOrInsert(key, value) => {
             vec![map.get_or_insert_with(tx, key, || wide(value))?[0]]
         }
         Unordered::Update(key, by) => {
@@ -94,7 +94,7 @@ fn answer_of_map(tx: &mut Transaction<'_>, operation: Unordered) -> Result<Answe
             vec![updated.is_some().into()]
         }
         Unordered::Remove(key) => option(map.remove(tx, key)?.map(|old| old[0])),
-        Unordered::RemoveRun(from, count) => {
+        Unordered::RemoveRange(from, count) => {
             let mut removed = Vec::new();
             for key in from..from + count {
                 removed.extend(map.remove(tx, key)?.map(|old| old[0]));

@@ -39,7 +39,7 @@ use std::fmt;
 use super::Violation;
 use nodes::Nodes;
 use order::Order;
-use search::Found;
+use search::SearchResult;
 
 const ORACLE: &str = "black box";
 
@@ -56,7 +56,7 @@ pub enum Outcome {
     /// The program was told that it happened.
     Committed,
     /// It was refused, or aborted.
-    NotHappened,
+    Aborted,
     /// No answer came: it may have happened at any time after its begin, even after its end.
     Unknown,
 }
@@ -72,7 +72,7 @@ pub struct Transaction {
     pub end: Instant,
     /// A transaction that only reads may have asked for the newest state: then it comes after every
     /// update that had been answered at this moment.
-    pub newest_at: Option<Instant>,
+    pub latest_requested_at: Option<Instant>,
     /// What it read of others, which leaves out what it had written before itself.
     pub reads: Vec<(Register, Value)>,
     /// What it wrote, in its order: the last value of each register is the one that others may see.
@@ -83,7 +83,7 @@ pub struct Transaction {
 
 /// A transaction in its place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
+pub struct OrderEntry {
     /// Its index in the history.
     pub transaction: usize,
     /// Whether what it wrote is there for those that follow.
@@ -94,7 +94,7 @@ pub struct Place {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
     /// This order explains it. A transaction that is not in it had no effect and saw nothing.
-    Explained(Vec<Place>),
+    Valid(Vec<OrderEntry>),
     /// The search gave up. That is no verdict, and must not be counted as one.
     Undecided,
 }
@@ -105,15 +105,15 @@ pub fn check(history: &[Transaction], steps_max: u64) -> Result<Verdict, Violati
     let nodes = Nodes::new(history)?;
     let order = Order::deduce(&nodes)?;
     match search::search(&nodes, &order, steps_max) {
-        Found::Order(places) => Ok(Verdict::Explained(nodes.explain(&places))),
-        Found::GaveUp => Ok(Verdict::Undecided),
-        Found::Nothing { prefixes } => Err(violation(format_args!(
+        SearchResult::Order(positions) => Ok(Verdict::Valid(nodes.to_transactions(&positions))),
+        SearchResult::StepLimit => Ok(Verdict::Undecided),
+        SearchResult::Impossible { prefixes } => Err(violation(format_args!(
             "no order of {} transactions explains what they read; {prefixes} prefixes were tried",
             history.len()
         ))),
     }
 }
 
-fn violation(what: impl fmt::Display) -> Violation {
-    Violation::new(ORACLE, what)
+fn violation(message: impl fmt::Display) -> Violation {
+    Violation::new(ORACLE, message)
 }

@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Instant, ORACLE, Outcome, Place, Register, Transaction, Value, violation};
+use super::{Instant, ORACLE, OrderEntry, Outcome, Register, Transaction, Value, violation};
 use crate::oracle::{Violation, demand};
 
 /// The beginning of the run.
-pub(super) const BEGINNING: usize = 0;
+pub(super) const INITIAL_NODE: usize = 0;
 
 /// One place in the order.
 #[derive(Debug)]
@@ -18,7 +18,7 @@ pub(super) struct Node {
     pub(super) begin: Instant,
     /// When it surely had its place; `None` if nobody ever learned that.
     pub(super) end: Option<Instant>,
-    pub(super) newest_at: Option<Instant>,
+    pub(super) latest_requested_at: Option<Instant>,
     /// The registers it read, each with the node that wrote what it saw; no pair twice.
     pub(super) reads: BTreeSet<(Register, usize)>,
     /// The registers it wrote; none if it changed nothing.
@@ -50,17 +50,17 @@ type Writers = BTreeMap<(Register, Value), Writer>;
 impl Nodes {
     pub(super) fn new(history: &[Transaction]) -> Result<Self, Violation> {
         let writers = writers(history)?;
-        let seen = seen(history, &writers)?;
+        let observed = observed_writers(history, &writers)?;
         let mut sources: Vec<Source> = Vec::new();
         for (index, transaction) in history.iter().enumerate() {
             let is_update = match transaction.outcome {
                 Outcome::Committed => !transaction.writes.is_empty(),
-                Outcome::Unknown => seen.contains(&index),
-                Outcome::NotHappened => false,
+                Outcome::Unknown => observed.contains(&index),
+                Outcome::Aborted => false,
             };
             let is_known = is_update && transaction.outcome == Outcome::Committed;
-            let saw = !transaction.reads.is_empty() && !is_known;
-            sources.extend(saw.then_some((index, false)));
+            let has_read_node = !transaction.reads.is_empty() && !is_known;
+            sources.extend(has_read_node.then_some((index, false)));
             sources.extend(is_update.then_some((index, true)));
         }
         sources.sort_by_key(|&(index, _)| (history[index].begin, history[index].end, index));
@@ -68,14 +68,14 @@ impl Nodes {
         let updates: BTreeMap<usize, usize> = updates
             .filter_map(|((index, is_update), node)| is_update.then_some((index, node)))
             .collect();
-        let place = |read: &(Register, Value)| {
+        let resolve_read = |read: &(Register, Value)| {
             let writer = writers.get(read);
             (
                 read.0,
-                writer.map_or(BEGINNING, |w| updates[&w.transaction]),
+                writer.map_or(INITIAL_NODE, |w| updates[&w.transaction]),
             )
         };
-        let mut nodes = vec![beginning(history)];
+        let mut nodes = vec![initial_node(history)];
         nodes.extend(sources.into_iter().map(|(index, is_update)| {
             let transaction = &history[index];
             let written = transaction.writes.iter().filter(|_| is_update);
@@ -85,8 +85,8 @@ impl Nodes {
                 session: transaction.session,
                 begin: transaction.begin,
                 end: (!open).then_some(transaction.end),
-                newest_at: transaction.newest_at,
-                reads: transaction.reads.iter().map(place).collect(),
+                latest_requested_at: transaction.latest_requested_at,
+                reads: transaction.reads.iter().map(resolve_read).collect(),
                 writes: written.map(|(register, _)| *register).collect(),
             }
         }));
@@ -94,30 +94,30 @@ impl Nodes {
     }
 
     /// The transactions of these nodes.
-    pub(super) fn explain(&self, order: &[usize]) -> Vec<Place> {
+    pub(super) fn to_transactions(&self, order: &[usize]) -> Vec<OrderEntry> {
         let nodes = order.iter().map(|&node| &self.0[node]);
-        let places = nodes.filter_map(|node| {
-            Some(Place {
+        let entries = nodes.filter_map(|node| {
+            Some(OrderEntry {
                 transaction: node.source?,
                 took_effect: node.is_update(),
             })
         });
-        places.collect()
+        entries.collect()
     }
 
     /// For each register, who wrote it.
     pub(super) fn writers(&self) -> BTreeMap<Register, Vec<usize>> {
         let mut writers: BTreeMap<Register, Vec<usize>> = BTreeMap::new();
-        for (place, node) in self.0.iter().enumerate() {
+        for (index, node) in self.0.iter().enumerate() {
             for &register in &node.writes {
-                writers.entry(register).or_default().push(place);
+                writers.entry(register).or_default().push(index);
             }
         }
         writers
     }
 }
 
-fn beginning(history: &[Transaction]) -> Node {
+fn initial_node(history: &[Transaction]) -> Node {
     let touched = history
         .iter()
         .flat_map(|transaction| transaction.reads.iter().chain(&transaction.writes));
@@ -126,7 +126,7 @@ fn beginning(history: &[Transaction]) -> Node {
         session: 0,
         begin: 0,
         end: Some(0),
-        newest_at: None,
+        latest_requested_at: None,
         reads: BTreeSet::new(),
         writes: touched.map(|(register, _)| *register).collect(),
     }
@@ -134,9 +134,9 @@ fn beginning(history: &[Transaction]) -> Node {
 
 fn writers(history: &[Transaction]) -> Result<Writers, Violation> {
     let mut writers = Writers::new();
-    for (transaction, what) in history.iter().enumerate() {
-        for (at, &(register, value)) in what.writes.iter().enumerate() {
-            let last = what.writes[at + 1..].iter().all(|(r, _)| *r != register);
+    for (transaction, entry) in history.iter().enumerate() {
+        for (at, &(register, value)) in entry.writes.iter().enumerate() {
+            let last = entry.writes[at + 1..].iter().all(|(r, _)| *r != register);
             let before = writers.insert((register, value), Writer { transaction, last });
             if let Some(before) = before {
                 return Err(violation(format_args!(
@@ -157,8 +157,11 @@ fn writers(history: &[Transaction]) -> Result<Writers, Violation> {
 
 /// The transactions that somebody read from. Every read counts: also a transaction that did not
 /// happen saw the heap as it was.
-fn seen(history: &[Transaction], writers: &Writers) -> Result<BTreeSet<usize>, Violation> {
-    let mut seen = BTreeSet::new();
+fn observed_writers(
+    history: &[Transaction],
+    writers: &Writers,
+) -> Result<BTreeSet<usize>, Violation> {
+    let mut observed = BTreeSet::new();
     for (reader, transaction) in history.iter().enumerate() {
         for &(register, value) in transaction.reads.iter().filter(|(_, value)| *value != 0) {
             let Some(writer) = writers.get(&(register, value)) else {
@@ -169,7 +172,7 @@ fn seen(history: &[Transaction], writers: &Writers) -> Result<BTreeSet<usize>, V
             };
             let from = writer.transaction;
             demand!(
-                history[from].outcome != Outcome::NotHappened,
+                history[from].outcome != Outcome::Aborted,
                 "transaction {reader} read {value:#x} from register {register:#x}, written by \
                  transaction {from}, which did not happen"
             );
@@ -178,8 +181,8 @@ fn seen(history: &[Transaction], writers: &Writers) -> Result<BTreeSet<usize>, V
                 "transaction {reader} read {value:#x} from register {register:#x}, which \
                  transaction {from} overwrote before its end"
             );
-            seen.insert(from);
+            observed.insert(from);
         }
     }
-    Ok(seen)
+    Ok(observed)
 }

@@ -15,56 +15,56 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Register;
 use super::nodes::Nodes;
-use super::order::{Order, Places};
+use super::order::{NodeSet, Order};
 
 /// What came of a search.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Found {
+pub(super) enum SearchResult {
     /// All places, in an order that explains everything.
     Order(Vec<usize>),
     /// There is no such order.
-    Nothing { prefixes: usize },
+    Impossible { prefixes: usize },
     /// There may be one.
-    GaveUp,
+    StepLimit,
 }
 
 /// A prefix that has several continuations.
-struct Fork {
+struct ChoicePoint {
     length: usize,
     /// Those not tried yet; the last is tried first.
     choices: Vec<usize>,
 }
 
 /// Searches for an order of `nodes` in at most `steps_max` steps.
-pub(super) fn search(nodes: &Nodes, order: &Order, steps_max: u64) -> Found {
+pub(super) fn search(nodes: &Nodes, order: &Order, steps_max: u64) -> SearchResult {
     let mut prefix = Prefix::new(nodes, order);
-    let mut tried: BTreeSet<Places> = BTreeSet::new();
-    let mut forks: Vec<Fork> = Vec::new();
+    let mut tried: BTreeSet<NodeSet> = BTreeSet::new();
+    let mut stack: Vec<ChoicePoint> = Vec::new();
     for _ in 0..steps_max {
         prefix.place_readers();
         if prefix.placed.len() == nodes.0.len() {
-            return Found::Order(prefix.placed);
+            return SearchResult::Order(prefix.placed);
         }
         if tried.insert(prefix.set.clone()) {
-            forks.push(Fork {
+            stack.push(ChoicePoint {
                 length: prefix.placed.len(),
                 choices: prefix.choices(),
             });
         }
         let next = loop {
-            let Some(fork) = forks.last_mut() else {
+            let Some(point) = stack.last_mut() else {
                 let prefixes = tried.len();
-                return Found::Nothing { prefixes };
+                return SearchResult::Impossible { prefixes };
             };
-            if let Some(next) = fork.choices.pop() {
-                prefix.cut(fork.length);
+            if let Some(next) = point.choices.pop() {
+                prefix.truncate(point.length);
                 break next;
             }
-            forks.pop();
+            stack.pop();
         };
-        prefix.place(next);
+        prefix.push(next);
     }
-    Found::GaveUp
+    SearchResult::StepLimit
 }
 
 /// The places that have been put in order so far.
@@ -74,9 +74,9 @@ struct Prefix<'a> {
     /// How many read what a place wrote into a register.
     readers: BTreeMap<(Register, usize), u32>,
     placed: Vec<usize>,
-    set: Places,
+    set: NodeSet,
     /// Places still to come that read what each register now holds.
-    awaited: BTreeMap<Register, u32>,
+    pending_readers: BTreeMap<Register, u32>,
 }
 
 impl<'a> Prefix<'a> {
@@ -90,64 +90,71 @@ impl<'a> Prefix<'a> {
             order,
             readers,
             placed: Vec::new(),
-            set: Places::none(nodes.0.len()),
-            awaited: nodes.writers().into_keys().map(|r| (r, 0)).collect(),
+            set: NodeSet::empty(nodes.0.len()),
+            pending_readers: nodes.writers().into_keys().map(|r| (r, 0)).collect(),
         }
     }
 
-    fn may_come(&self, place: usize) -> bool {
-        let node = &self.nodes.0[place];
+    fn is_enabled(&self, index: usize) -> bool {
+        let node = &self.nodes.0[index];
         let reads = |register| node.reads.range((register, 0)..=(register, usize::MAX));
-        !self.set.contains(place)
-            && self.order.before[place].is_within(&self.set)
-            && node
-                .writes
-                .iter()
-                .all(|&register| self.awaited[&register] as usize == reads(register).count())
+        !self.set.contains(index)
+            && self.order.before[index].is_subset(&self.set)
+            && node.writes.iter().all(|&register| {
+                self.pending_readers[&register] as usize == reads(register).count()
+            })
     }
 
     /// Takes all that only read and may come.
     fn place_readers(&mut self) {
-        for place in 0..self.nodes.0.len() {
-            if !self.nodes.0[place].is_update() && self.may_come(place) {
-                self.place(place);
+        for index in 0..self.nodes.0.len() {
+            if !self.nodes.0[index].is_update() && self.is_enabled(index) {
+                self.push(index);
             }
         }
     }
 
     /// What may come next, the one that ended first last.
     fn choices(&self) -> Vec<usize> {
-        let places = 0..self.nodes.0.len();
-        let mut choices: Vec<usize> = places.filter(|place| self.may_come(*place)).collect();
-        let end = |place: &usize| self.nodes.0[*place].end.unwrap_or(u64::MAX);
-        choices.sort_by_key(|place| std::cmp::Reverse((end(place), *place)));
+        let indices = 0..self.nodes.0.len();
+        let mut choices: Vec<usize> = indices.filter(|index| self.is_enabled(*index)).collect();
+        let end = |index: &usize| self.nodes.0[*index].end.unwrap_or(u64::MAX);
+        choices.sort_by_key(|index| std::cmp::Reverse((end(index), *index)));
         choices
     }
 
-    fn place(&mut self, place: usize) {
-        self.count(place, |awaited, read, due| *awaited = *awaited - read + due);
-        self.set.insert(place);
-        self.placed.push(place);
+    fn push(&mut self, index: usize) {
+        self.update_pending(index, |pending_readers, read, new_readers| {
+            *pending_readers = *pending_readers - read + new_readers
+        });
+        self.set.insert(index);
+        self.placed.push(index);
     }
 
     /// Takes back all but the first `length` places.
-    fn cut(&mut self, length: usize) {
-        for place in self.placed.split_off(length).into_iter().rev() {
-            self.count(place, |awaited, read, due| *awaited = *awaited + read - due);
-            self.set.remove(place);
+    fn truncate(&mut self, length: usize) {
+        for index in self.placed.split_off(length).into_iter().rev() {
+            self.update_pending(index, |pending_readers, read, new_readers| {
+                *pending_readers = *pending_readers + read - new_readers
+            });
+            self.set.remove(index);
         }
     }
 
     /// Changes what is awaited of each register that a place reads or writes, given how many of its
     /// values the place reads and how many will read what it writes.
-    fn count(&mut self, place: usize, change: impl Fn(&mut u32, u32, u32)) {
-        let node = &self.nodes.0[place];
+    fn update_pending(&mut self, index: usize, change: impl Fn(&mut u32, u32, u32)) {
+        let node = &self.nodes.0[index];
         for (register, _) in &node.reads {
-            change(self.awaited.entry(*register).or_default(), 1, 0);
+            change(self.pending_readers.entry(*register).or_default(), 1, 0);
         }
         for &register in &node.writes {
-            let due = self.readers.get(&(register, place)).copied().unwrap_or(0);
-            change(self.awaited.entry(register).or_default(), 0, due);
+            let new_readers = self.readers.get(&(register, index)).copied().unwrap_or(0);
+            change(
+                self.pending_readers.entry(register).or_default(),
+                0,
+                new_readers,
+            );
         }
     }
 }

@@ -13,24 +13,24 @@ use std::collections::{BTreeMap, VecDeque};
 use plurix_wire::{CommitId, CommitNumber, Incarnation};
 
 use self::unordered::Unordered;
-use super::{Model, Moment, Violation, demand};
+use super::{CommitPoint, Model, Violation, demand};
 
 const ORACLE: &str = "collections";
 /// Elements of which each is in exactly one of the collections of the second shelf.
 pub(crate) const TOKENS: u64 = 24;
 
 /// Two sets of collections: one for anything, one between whose collections tokens are moved.
-pub(crate) const SHELVES: usize = 2;
+pub(crate) const GROUPS: usize = 2;
 
 /// One of the collections of the second shelf.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum Container {
     Vec,
     Map,
     Queue,
 }
 
-impl Place {
+impl Container {
     pub(crate) const ALL: [Self; 3] = [Self::Vec, Self::Map, Self::Queue];
 }
 
@@ -50,9 +50,9 @@ pub(crate) enum Operation {
     Insert(u64, u64),
     InsertBlindly(u64, u64),
     /// So many keys from one on.
-    InsertRun(u64, u64),
+    InsertRange(u64, u64),
     Remove(u64),
-    RemoveRun(u64, u64),
+    RemoveRange(u64, u64),
     Find(u64),
     /// From a key to another, or back.
     Range(u64, u64, bool),
@@ -60,9 +60,9 @@ pub(crate) enum Operation {
     PopLast,
     ClearMap,
     Enqueue(u64),
-    EnqueueRun(u64, u64),
+    EnqueueMany(u64, u64),
     Dequeue,
-    DequeueRun(u64),
+    DequeueMany(u64),
     Peek,
     ReadQueue,
     /// Replaces the register.
@@ -72,7 +72,7 @@ pub(crate) enum Operation {
     Load,
     Lengths,
     /// Moves a token.
-    Move(Place, Place),
+    Move(Container, Container),
     /// All tokens, sorted.
     Tokens,
     /// All that is in the first shelf.
@@ -82,14 +82,14 @@ pub(crate) enum Operation {
 }
 
 /// What an operation returns, as words; an option is none or one.
-pub(crate) type Answer = Vec<u64>;
+pub(crate) type OpResult = Vec<u64>;
 
 /// The operations of one transaction, with their answers.
-pub(crate) type Answers = Vec<(Operation, Answer)>;
+pub(crate) type OpLog = Vec<(Operation, OpResult)>;
 
 /// One set of collections, of the standard library.
 #[derive(Debug, Default)]
-struct Shelf {
+struct Group {
     vec: Vec<u64>,
     map: BTreeMap<u64, u64>,
     queue: VecDeque<u64>,
@@ -101,89 +101,103 @@ struct Shelf {
 #[derive(Debug, Default)]
 pub(crate) struct Collections {
     /// In transactions that may have been committed.
-    asked: BTreeMap<CommitId, Answers>,
+    updates: BTreeMap<CommitId, OpLog>,
     /// In transactions that changed nothing, by their snapshot.
-    seen: BTreeMap<Moment, Vec<(Incarnation, Answers)>>,
+    read_only: BTreeMap<CommitPoint, Vec<(Incarnation, OpLog)>>,
 }
 
 impl Collections {
     /// An attempt to commit under `id` did this. If it gets no further, the next one has the id.
-    pub(crate) fn asked(&mut self, id: CommitId, answers: Answers) {
-        self.asked.insert(id, answers);
+    pub(crate) fn on_attempt(&mut self, id: CommitId, operations: OpLog) {
+        self.updates.insert(id, operations);
     }
 
     /// The attempt with `id` has changed nothing, and saw the heap at a moment.
-    pub(crate) fn seen(&mut self, id: CommitId, at: Moment) {
-        if let Some(answers) = self.asked.remove(&id) {
-            let seen = (id.incarnation, answers);
-            self.seen.entry(at).or_default().push(seen);
+    pub(crate) fn on_read_only(&mut self, id: CommitId, at: CommitPoint) {
+        if let Some(operations) = self.updates.remove(&id) {
+            let seen = (id.incarnation, operations);
+            self.read_only.entry(at).or_default().push(seen);
         }
     }
 
     /// What a life has seen from `first` on counts for nothing: it had commits that never were.
-    pub(crate) fn undone(&mut self, life: Incarnation, first: CommitNumber) {
-        let later = self.seen.iter_mut().filter(|(at, _)| at.number >= first);
-        later.for_each(|(_, seen)| seen.retain(|(who, _)| *who != life));
+    pub(crate) fn on_commits_lost(&mut self, incarnation: Incarnation, first: CommitNumber) {
+        let later = self
+            .read_only
+            .iter_mut()
+            .filter(|(at, _)| at.number >= first);
+        later.for_each(|(_, seen)| seen.retain(|(reader, _)| *reader != incarnation));
     }
 
     /// Does again what has been committed and not been taken back; returns how many operations.
     pub(crate) fn replay(&self, model: &Model) -> Result<usize, Violation> {
-        let mut shelves: [Shelf; SHELVES] = Default::default();
-        shelves[1].queue.extend(0..TOKENS);
+        let mut groups: [Group; GROUPS] = Default::default();
+        groups[1].queue.extend(0..TOKENS);
         let mut commits = model.ids();
-        commits.retain(|(_, id)| self.asked.contains_key(id));
+        commits.retain(|(_, id)| self.updates.contains_key(id));
         let mut commits = commits.into_iter().peekable();
-        let living = model.newest().generation;
-        let seen = self.seen.iter();
-        let mut seen: Vec<_> = seen.filter(|(at, _)| model.is_seen(living, **at)).collect();
+        let current = model.newest().generation;
+        let seen = self.read_only.iter();
+        let mut seen: Vec<_> = seen
+            .filter(|(at, _)| model.is_visible(current, **at))
+            .collect();
         seen.sort_by_key(|(at, _)| at.number);
         let mut count = 0;
         for (at, all) in seen {
             while let Some((number, id)) = commits.next_if(|(number, _)| *number <= at.number) {
-                count += again(&mut shelves, &self.asked[&id], &format!("commit {number}"))?;
+                count += replay_operations(
+                    &mut groups,
+                    &self.updates[&id],
+                    &format!("commit {number}"),
+                )?;
             }
-            for (_, answers) in all {
-                count += again(&mut shelves, answers, &format!("a look at {at}"))?;
+            for (_, operations) in all {
+                count += replay_operations(&mut groups, operations, &format!("a look at {at}"))?;
             }
         }
         for (number, id) in commits {
-            count += again(&mut shelves, &self.asked[&id], &format!("commit {number}"))?;
+            count +=
+                replay_operations(&mut groups, &self.updates[&id], &format!("commit {number}"))?;
         }
         Ok(count)
     }
 }
 
-fn again(shelves: &mut [Shelf; SHELVES], answers: &Answers, of: &str) -> Result<usize, Violation> {
-    for (operation, answer) in answers {
-        let expected = shelves.answer(*operation);
+fn replay_operations(
+    groups: &mut [Group; GROUPS],
+    operations: &OpLog,
+    origin: &str,
+) -> Result<usize, Violation> {
+    for (operation, actual) in operations {
+        let expected = groups.apply(*operation);
         demand!(
-            expected == *answer,
-            "{operation:?} of {of} answered {answer:?}, not {expected:?}"
+            expected == *actual,
+            "{operation:?} of {origin} answered {actual:?}, not {expected:?}"
         );
     }
-    Ok(answers.len())
+    Ok(operations.len())
 }
 
-trait Shelves {
-    fn answer(&mut self, operation: Operation) -> Answer;
+trait ApplyOperation {
+    fn apply(&mut self, operation: Operation) -> OpResult;
 }
 
-impl Shelves for [Shelf; SHELVES] {
-    fn answer(&mut self, operation: Operation) -> Answer {
+impl ApplyOperation for [Group; GROUPS] {
+    fn apply(&mut self, operation: Operation) -> OpResult {
         match operation {
-            Operation::Move(from, to) => self[1].carry(from, to),
+            Operation::Move(from, to) => self[1].move_token(from, to),
             Operation::Tokens => {
                 let mut all = self[1].all();
                 all.sort_unstable();
                 all
             }
-            other => self[0].answer(other),
+            other => self[0].apply(other),
         }
     }
 }
 
-impl Shelf {
-    fn answer(&mut self, operation: Operation) -> Answer {
+impl Group {
+    fn apply(&mut self, operation: Operation) -> OpResult {
         match operation {
             Operation::Push(_)
             | Operation::Pop
@@ -192,13 +206,13 @@ impl Shelf {
             | Operation::SwapRemove(_)
             | Operation::Truncate(_)
             | Operation::Extend(..)
-            | Operation::ReadVec => self.of_vec(operation),
+            | Operation::ReadVec => self.apply_to_vec(operation),
             Operation::Enqueue(_)
-            | Operation::EnqueueRun(..)
+            | Operation::EnqueueMany(..)
             | Operation::Dequeue
-            | Operation::DequeueRun(_)
+            | Operation::DequeueMany(_)
             | Operation::Peek
-            | Operation::ReadQueue => self.of_queue(operation),
+            | Operation::ReadQueue => self.apply_to_queue(operation),
             Operation::Swap(value) => vec![std::mem::replace(&mut self.cell, value)],
             Operation::Store(value) => {
                 self.cell = value;
@@ -210,13 +224,13 @@ impl Shelf {
                 lengths.map(|length| length as u64).to_vec()
             }
             Operation::ReadAll => self.all(),
-            Operation::Unordered(operation) => self.unordered.answer(operation),
+            Operation::Unordered(operation) => self.unordered.apply(operation),
             Operation::Move(..) | Operation::Tokens => unreachable!("of the other shelf"),
-            other => self.of_map(other),
+            other => self.apply_to_map(other),
         }
     }
 
-    fn of_vec(&mut self, operation: Operation) -> Answer {
+    fn apply_to_vec(&mut self, operation: Operation) -> OpResult {
         let vec = &mut self.vec;
         match operation {
             Operation::Push(value) => {
@@ -225,13 +239,13 @@ impl Shelf {
             }
             Operation::Pop => vec.pop().into_iter().collect(),
             Operation::Set(index, value) => {
-                let place = vec.get_mut(index as usize);
-                vec![place.map(|place| *place = value).is_some().into()]
+                let slot = vec.get_mut(index as usize);
+                vec![slot.map(|slot| *slot = value).is_some().into()]
             }
             Operation::Get(index) => vec.get(index as usize).copied().into_iter().collect(),
             Operation::SwapRemove(index) => {
-                let is_there = (index as usize) < vec.len();
-                let found = is_there.then(|| vec.swap_remove(index as usize));
+                let exists = (index as usize) < vec.len();
+                let found = exists.then(|| vec.swap_remove(index as usize));
                 found.into_iter().collect()
             }
             Operation::Truncate(length) => {
@@ -246,7 +260,7 @@ impl Shelf {
         }
     }
 
-    fn of_map(&mut self, operation: Operation) -> Answer {
+    fn apply_to_map(&mut self, operation: Operation) -> OpResult {
         let map = &mut self.map;
         let pair = |entry: Option<(u64, u64)>| {
             let entry = entry.map(<[u64; 2]>::from);
@@ -257,12 +271,12 @@ impl Shelf {
             Operation::InsertBlindly(key, value) => {
                 vec![map.insert(key, value).is_some().into()]
             }
-            Operation::InsertRun(from, count) => {
+            Operation::InsertRange(from, count) => {
                 map.extend((from..from + count).map(|key| (key, key)));
                 Vec::new()
             }
             Operation::Remove(key) => map.remove(&key).into_iter().collect(),
-            Operation::RemoveRun(from, count) => {
+            Operation::RemoveRange(from, count) => {
                 let keys = from..from + count;
                 keys.filter_map(|key| map.remove(&key)).collect()
             }
@@ -284,19 +298,19 @@ impl Shelf {
         }
     }
 
-    fn of_queue(&mut self, operation: Operation) -> Answer {
+    fn apply_to_queue(&mut self, operation: Operation) -> OpResult {
         let queue = &mut self.queue;
         match operation {
             Operation::Enqueue(value) => {
                 queue.push_back(value);
                 Vec::new()
             }
-            Operation::EnqueueRun(from, count) => {
+            Operation::EnqueueMany(from, count) => {
                 queue.extend(from..from + count);
                 Vec::new()
             }
             Operation::Dequeue => queue.pop_front().into_iter().collect(),
-            Operation::DequeueRun(limit) => {
+            Operation::DequeueMany(limit) => {
                 let count = queue.len().min(limit as usize);
                 queue.drain(..count).collect()
             }
@@ -306,23 +320,23 @@ impl Shelf {
     }
 
     /// Takes what comes first, and puts it elsewhere.
-    fn carry(&mut self, from: Place, to: Place) -> Answer {
+    fn move_token(&mut self, from: Container, to: Container) -> OpResult {
         let found = match from {
-            Place::Vec => self.vec.pop(),
-            Place::Map => self.map.pop_first().map(|(_, value)| value),
-            Place::Queue => self.queue.pop_front(),
+            Container::Vec => self.vec.pop(),
+            Container::Map => self.map.pop_first().map(|(_, value)| value),
+            Container::Queue => self.queue.pop_front(),
         };
         if let Some(token) = found {
             match to {
-                Place::Vec => self.vec.push(token),
-                Place::Map => drop(self.map.insert(token, token)),
-                Place::Queue => self.queue.push_back(token),
+                Container::Vec => self.vec.push(token),
+                Container::Map => drop(self.map.insert(token, token)),
+                Container::Queue => self.queue.push_back(token),
             }
         }
         found.into_iter().collect()
     }
 
-    fn all(&self) -> Answer {
+    fn all(&self) -> OpResult {
         let (vec, map, queue) = (self.vec.iter(), self.map.values(), self.queue.iter());
         vec.chain(map).chain(queue).copied().collect()
     }
@@ -330,25 +344,25 @@ impl Shelf {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{at, id, model, objects};
+    use super::super::testing::{assert_violation, at, id, model};
     use super::*;
 
     /// Two commits, of which the second pushes to the vector, and a look at one of them.
-    fn told(pushed_at: u64, seen: &[u64], seen_at: u64) -> Result<usize, Violation> {
-        let mut told = Collections::default();
-        told.asked(id(1), vec![(Operation::Enqueue(3), Vec::new())]);
-        told.asked(id(2), vec![(Operation::Push(7), vec![pushed_at])]);
-        told.asked(id(3), vec![(Operation::ReadVec, seen.to_vec())]);
-        told.seen(id(3), at(0, seen_at));
-        told.replay(&model(&[(8, 1), (8, 1)]))
+    fn replay_example(pushed_at: u64, seen: &[u64], seen_at: u64) -> Result<usize, Violation> {
+        let mut oracle = Collections::default();
+        oracle.on_attempt(id(1), vec![(Operation::Enqueue(3), Vec::new())]);
+        oracle.on_attempt(id(2), vec![(Operation::Push(7), vec![pushed_at])]);
+        oracle.on_attempt(id(3), vec![(Operation::ReadVec, seen.to_vec())]);
+        oracle.on_read_only(id(3), at(0, seen_at));
+        oracle.replay(&model(&[(8, 1), (8, 1)]))
     }
 
     #[test]
-    fn answers_that_fit_no_place_in_the_order_are_noticed() {
-        assert_eq!(told(0, &[7], 2), Ok(3));
-        assert_eq!(told(0, &[], 1), Ok(3));
-        objects(told(1, &[7], 2), "Push(7) of commit");
-        objects(told(0, &[7], 1), "a look at");
-        objects(told(0, &[], 2), "a look at");
+    fn detects_results_that_contradict_commit_order() {
+        assert_eq!(replay_example(0, &[7], 2), Ok(3));
+        assert_eq!(replay_example(0, &[], 1), Ok(3));
+        assert_violation(replay_example(1, &[7], 2), "Push(7) of commit");
+        assert_violation(replay_example(0, &[7], 1), "a look at");
+        assert_violation(replay_example(0, &[], 2), "a look at");
     }
 }

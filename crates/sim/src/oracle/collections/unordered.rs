@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Answer;
+use super::OpResult;
 
 /// Texts and bytes grow no further than this.
 pub(crate) const LENGTH_MAX: usize = 3000;
@@ -12,13 +12,13 @@ pub(crate) const LENGTH_MAX: usize = 3000;
 pub(crate) enum Unordered {
     Insert(u64, u64),
     /// So many keys from one on.
-    InsertRun(u64, u64),
+    InsertRange(u64, u64),
     /// Inserts a value if there is none for the key; returns which one there is.
-    Ensure(u64, u64),
+    GetOrInsert(u64, u64),
     /// Adds to the value of a key, if there is one.
     Update(u64, u64),
     Remove(u64),
-    RemoveRun(u64, u64),
+    RemoveRange(u64, u64),
     /// Keeps what a number does not divide.
     Retain(u64),
     Clear,
@@ -33,7 +33,7 @@ pub(crate) enum Unordered {
     /// Appends a number's text so often, if there is room.
     Append(u64, u64),
     /// Makes the bytes as long as this, if they are longer.
-    Cut(u64),
+    Truncate(u64),
     /// Appends a byte so often, if there is room.
     Fill(u8, u64),
     /// The sums of text and bytes.
@@ -56,15 +56,15 @@ pub(crate) fn text_of(number: u64) -> String {
 }
 
 /// Bytes as a few words: how many, and their sum by FNV-1a (Fowler, Noll and Vo, 1991).
-pub(crate) fn sum_of(bytes: &[u8]) -> [u64; 2] {
-    let sum = bytes.iter().fold(0xcbf2_9ce4_8422_2325u64, |sum, byte| {
-        (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+pub(crate) fn digest_of(bytes: &[u8]) -> [u64; 2] {
+    let hash = bytes.iter().fold(0xcbf2_9ce4_8422_2325u64, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
     });
-    [bytes.len() as u64, sum]
+    [bytes.len() as u64, hash]
 }
 
 impl Model {
-    pub(super) fn answer(&mut self, operation: Unordered) -> Answer {
+    pub(super) fn apply(&mut self, operation: Unordered) -> OpResult {
         match operation {
             Unordered::Add(change) => self.count += change,
             Unordered::Count => return vec![self.count.cast_unsigned()],
@@ -76,7 +76,7 @@ impl Model {
                     self.text.push_str(&more);
                 }
             }
-            Unordered::Cut(length) => self.bytes.truncate(length as usize),
+            Unordered::Truncate(length) => self.bytes.truncate(length as usize),
             Unordered::Fill(byte, times) => {
                 let length = self.bytes.len() + times as usize;
                 if length <= LENGTH_MAX {
@@ -84,26 +84,26 @@ impl Model {
                 }
             }
             Unordered::ReadText => {
-                return [sum_of(self.text.as_bytes()), sum_of(&self.bytes)].concat();
+                return [digest_of(self.text.as_bytes()), digest_of(&self.bytes)].concat();
             }
             Unordered::Lengths => {
                 let lengths = [self.map.len(), self.text.len(), self.bytes.len()];
                 return lengths.map(|length| length as u64).to_vec();
             }
-            of_map => return self.of_map(of_map),
+            other => return self.apply_to_map(other),
         }
         Vec::new()
     }
 
-    fn of_map(&mut self, operation: Unordered) -> Answer {
+    fn apply_to_map(&mut self, operation: Unordered) -> OpResult {
         let map = &mut self.map;
         match operation {
             Unordered::Insert(key, value) => map.insert(key, value).into_iter().collect(),
-            Unordered::InsertRun(from, count) => {
+            Unordered::InsertRange(from, count) => {
                 map.extend((from..from + count).map(|key| (key, key)));
                 Vec::new()
             }
-            Unordered::Ensure(key, value) => vec![*map.entry(key).or_insert(value)],
+            Unordered::GetOrInsert(key, value) => vec![*map.entry(key).or_insert(value)],
             Unordered::Update(key, by) => {
                 let value = map.get_mut(&key);
                 vec![
@@ -114,7 +114,7 @@ impl Model {
                 ]
             }
             Unordered::Remove(key) => map.remove(&key).into_iter().collect(),
-            Unordered::RemoveRun(from, count) => {
+            Unordered::RemoveRange(from, count) => {
                 let keys = from..from + count;
                 keys.filter_map(|key| map.remove(&key)).collect()
             }

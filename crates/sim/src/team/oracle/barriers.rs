@@ -29,8 +29,8 @@ impl Barriers {
         &self,
         station: usize,
         interval: usize,
-        brings: &[Option<Vec<u8>>],
-        brought: &[Option<Vec<u8>>],
+        contributions: &[Option<Vec<u8>>],
+        gathered: &[Option<Vec<u8>>],
     ) -> Result<(), Violation> {
         let missing = self.0.iter().position(|count| *count <= interval);
         demand!(
@@ -39,13 +39,13 @@ impl Barriers {
              not come",
             missing.unwrap_or_default()
         );
-        let expected = match brings.iter().any(Option::is_some) {
-            true => brings,
+        let expected = match contributions.iter().any(Option::is_some) {
+            true => contributions,
             false => &[],
         };
         demand!(
-            brought == expected,
-            "station {station} is told that {brought:?} was brought in interval {interval}, and it \
+            gathered == expected,
+            "station {station} is told that {gathered:?} was brought in interval {interval}, and it \
              was {expected:?}"
         );
         Ok(())
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_come_before_one_leaves() {
+    fn no_worker_leaves_before_all_arrive() {
         let mut barriers = Barriers::new(2, 0);
         assert!(!barriers.arrived(0));
         assert!(barriers.left(0, 0, &[None], &[]).is_err());
@@ -65,8 +65,8 @@ mod tests {
         assert_eq!(barriers.left(0, 0, &[None], &[]), Ok(()));
         assert!(!barriers.arrived(1));
         assert!(barriers.left(1, 1, &[None], &[]).is_err());
-        let brings = [None, Some(vec![1])];
-        assert_eq!(barriers.left(0, 0, &brings, &brings), Ok(()));
-        assert!(barriers.left(0, 0, &brings, &[]).is_err());
+        let contributions = [None, Some(vec![1])];
+        assert_eq!(barriers.left(0, 0, &contributions, &contributions), Ok(()));
+        assert!(barriers.left(0, 0, &contributions, &[]).is_err());
     }
 }

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn additions_follow_each_other() {
+    fn additions_are_linearizable() {
         let counter = SyncId(1);
         let of = |additions: &[(u64, u64)]| {
             let mut counters = Counters::default();

@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 
 use plurix_protocol::{ConnectionId, Span, Time};
-use plurix_wire::message::recovery_line::LineAnswer;
+use plurix_wire::message::team_checkpoint::TeamCheckpointResponse;
 
 use crate::oracle::Violation;
 
@@ -41,10 +41,14 @@ pub(crate) struct Liveness {
     is_fenced: BTreeMap<ConnectionId, bool>,
 }
 
-fn require(holds: bool, oracle: &'static str, what: impl Fn() -> String) -> Result<(), Violation> {
+fn require(
+    holds: bool,
+    oracle: &'static str,
+    message: impl Fn() -> String,
+) -> Result<(), Violation> {
     holds
         .then_some(())
-        .ok_or_else(|| Violation::new(oracle, what()))
+        .ok_or_else(|| Violation::new(oracle, message()))
 }
 
 impl Liveness {
@@ -104,9 +108,9 @@ impl Liveness {
     pub(crate) fn checkpoint_ended(
         &mut self,
         start: Time,
-        is_taken: bool,
+        is_committed: bool,
     ) -> Result<(), Violation> {
-        let is_unexplained = !is_taken && start > self.faults_end && self.is_settled(start);
+        let is_unexplained = !is_committed && start > self.faults_end && self.is_settled(start);
         self.failed_checkpoints = if is_unexplained {
             self.failed_checkpoints + 1
         } else {
@@ -136,10 +140,10 @@ impl Liveness {
         &self,
         now: Time,
         station: usize,
-        why: &str,
+        reason: &str,
     ) -> Result<(), Violation> {
         require(!self.is_settled(now), "accuracy", || {
-            format!("station {station} leaves its team although nothing has failed: {why}")
+            format!("station {station} leaves its team although nothing has failed: {reason}")
         })
     }
 
@@ -166,14 +170,14 @@ impl Liveness {
     }
 
     /// Checks an answer of the page server. Returns whether it fences a station.
-    pub(crate) fn answered(
+    pub(crate) fn check_response(
         &self,
         connection: ConnectionId,
-        answer: &LineAnswer,
+        response: &TeamCheckpointResponse,
     ) -> Result<bool, Violation> {
         let is_fenced = self.is_fenced.get(&connection) == Some(&true);
-        let is_refusal = matches!(answer, LineAnswer::Lost(_));
-        require(!is_fenced || is_refusal, "fencing", || {
+        let is_rejection = matches!(response, TeamCheckpointResponse::Fatal(_));
+        require(!is_fenced || is_rejection, "fencing", || {
             format!(
                 "the page server serves a station that the cluster has removed, on {connection:?}"
             )

@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_has_one_holder() {
+    fn lock_has_at_most_one_holder() {
         let mut locks = Locks::default();
         assert_eq!(locks.acquired(1, SyncId(0)), Ok(()));
         assert_eq!(locks.acquired(2, SyncId(1)), Ok(()));

@@ -2,16 +2,16 @@
 //! watches one life of a team for the first sign that it does not hold.
 
 pub(super) mod barriers;
-pub(super) mod copies;
+pub(super) mod checkpoints;
+pub(super) mod coherence;
 pub(super) mod counters;
-pub(super) mod history;
-pub(super) mod lines;
+pub(super) mod determinants;
+pub(super) mod injected_race;
 pub(super) mod liveness;
 pub(super) mod locks;
-pub(super) mod planted;
 pub(super) mod progress;
-pub(super) mod receipts;
-pub(super) mod refusals;
+pub(super) mod rejections;
+pub(super) mod replay;
 pub(super) mod results;
 pub(super) mod values;
 
@@ -20,10 +20,10 @@ use std::collections::BTreeMap;
 use plurix_wire::SyncId;
 
 use barriers::Barriers;
+use checkpoints::{RestorePoint, Snapshot};
 use counters::Counters;
-use lines::{Snapshot, Start};
+use injected_race::InjectedRaceOracle;
 use locks::Locks;
-use planted::PlantedRaces;
 use values::Values;
 
 /// Those that remember something.
@@ -35,19 +35,23 @@ pub(super) struct Oracles {
     pub(super) counters: Counters,
     /// How high flags are.
     pub(super) flags: BTreeMap<SyncId, u64>,
-    pub(super) planted: PlantedRaces,
+    pub(super) injected_race: InjectedRaceOracle,
 }
 
 impl Oracles {
     /// The oracles of a team that begins from `start`.
-    pub(super) fn new(planted: PlantedRaces, workers: usize, start: &Start) -> Self {
+    pub(super) fn new(
+        injected_race: InjectedRaceOracle,
+        workers: usize,
+        start: &RestorePoint,
+    ) -> Self {
         Self {
             values: start.snapshot.values.clone(),
             locks: Locks::default(),
             barriers: Barriers::new(workers, start.phase),
             counters: start.snapshot.counters.clone(),
             flags: start.snapshot.flags.clone(),
-            planted,
+            injected_race,
         }
     }
 

@@ -14,18 +14,18 @@ pub(crate) const ORACLE: &str = "progress";
 /// A run of so many events will not end,
 const EVENTS_MAX: u64 = 2_000_000;
 /// nor will a team that has done nothing for so long. A line may wait for room in the log for 3 s.
-const REST_MAX: Span = Span::from_millis(10_000);
+const IDLE_MAX: Span = Span::from_millis(10_000);
 
-/// Judges a team that has not come to its end after so many events, and has `rested` since it did anything.
-pub(crate) fn goes_on(
+/// Judges a team that has not come to its end after so many events, and has `idle` since it did anything.
+pub(crate) fn check(
     events: u64,
-    rested: Span,
+    idle: Span,
     waiting: impl Fn() -> String,
 ) -> Result<(), Violation> {
     demand!(
-        events <= EVENTS_MAX && rested <= REST_MAX,
+        events <= EVENTS_MAX && idle <= IDLE_MAX,
         "after {events} events, the last of them {} ms ago, not all are done: {}",
-        rested.as_millis(),
+        idle.as_millis(),
         waiting()
     );
     Ok(())

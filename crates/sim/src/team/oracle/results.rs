@@ -7,23 +7,26 @@
 
 use std::collections::BTreeMap;
 
-use super::super::script::Spot;
+use super::super::script::Address;
 use super::values::Values;
 use crate::oracle::{Violation, demand};
 
 const ORACLE: &str = "results";
 
-/// Compares the model, by which every load was judged, with the expected `outcome`.
+/// Compares the model, by which every load was judged, with the expected `expected_memory`.
 pub(crate) fn check(
     values: &Values,
-    outcome: &BTreeMap<Spot, u8>,
-    raced: Option<Spot>,
+    expected_memory: &BTreeMap<Address, u8>,
+    raced: Option<Address>,
 ) -> Result<(), Violation> {
-    for (&spot, &expected) in outcome.iter().filter(|(spot, _)| Some(**spot) != raced) {
-        let found = values.at(spot);
+    for (&address, &expected) in expected_memory
+        .iter()
+        .filter(|(address, _)| Some(**address) != raced)
+    {
+        let found = values.at(address);
         demand!(
             found == expected,
-            "{spot} is {found} in the end; an undisturbed run leaves {expected}"
+            "{address} is {found} in the end; an undisturbed run leaves {expected}"
         );
     }
     Ok(())
@@ -35,16 +38,16 @@ mod tests {
     use plurix_wire::PageNumber;
 
     #[test]
-    fn the_outcome_is_that_of_an_undisturbed_run() {
-        let spot = Spot {
+    fn result_must_match_a_fault_free_run() {
+        let address = Address {
             page: PageNumber(3),
-            at: 7,
+            offset: 7,
         };
         let mut values = Values::default();
-        let outcome = BTreeMap::from([(spot, 4)]);
-        assert!(check(&values, &outcome, None).is_err());
-        assert_eq!(check(&values, &outcome, Some(spot)), Ok(()));
-        values.stored(spot, 4);
-        assert_eq!(check(&values, &outcome, None), Ok(()));
+        let expected_memory = BTreeMap::from([(address, 4)]);
+        assert!(check(&values, &expected_memory, None).is_err());
+        assert_eq!(check(&values, &expected_memory, Some(address)), Ok(()));
+        values.stored(address, 4);
+        assert_eq!(check(&values, &expected_memory, None), Ok(()));
     }
 }

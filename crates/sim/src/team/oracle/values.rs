@@ -12,46 +12,46 @@ use std::collections::BTreeMap;
 
 use plurix_wire::{PAGE_BYTES, PageBytes, PageNumber};
 
-use super::super::script::Spot;
+use super::super::script::Address;
 use crate::oracle::{Violation, demand};
 
 const ORACLE: &str = "values";
 
 /// One memory for all.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Values(BTreeMap<Spot, u8>);
+pub(crate) struct Values(BTreeMap<Address, u8>);
 
 impl Values {
-    pub(crate) fn stored(&mut self, spot: Spot, value: u8) {
-        self.0.insert(spot, value);
+    pub(crate) fn stored(&mut self, address: Address, value: u8) {
+        self.0.insert(address, value);
     }
 
     pub(crate) fn loaded(
         &self,
-        spot: Spot,
+        address: Address,
         found: u8,
-        who: &dyn std::fmt::Display,
+        reader: &dyn std::fmt::Display,
     ) -> Result<(), Violation> {
-        let expected = self.at(spot);
+        let expected = self.at(address);
         demand!(
             found == expected,
-            "{who} loads {found} from {spot}, where {expected} was stored before"
+            "{reader} loads {found} from {address}, where {expected} was stored before"
         );
         Ok(())
     }
 
     /// All of a page.
     pub(crate) fn page(&self, page: PageNumber) -> PageBytes {
-        let spot = |at| Spot { page, at };
+        let address = |at| Address { page, offset: at };
         let mut bytes = [0; PAGE_BYTES];
-        for (spot, value) in self.0.range(spot(0)..=spot(u16::MAX)) {
-            bytes[usize::from(spot.at)] = *value;
+        for (address, value) in self.0.range(address(0)..=address(u16::MAX)) {
+            bytes[usize::from(address.offset)] = *value;
         }
         bytes
     }
 
-    pub(crate) fn at(&self, spot: Spot) -> u8 {
-        self.0.get(&spot).copied().unwrap_or(0)
+    pub(crate) fn at(&self, address: Address) -> u8 {
+        self.0.get(&address).copied().unwrap_or(0)
     }
 }
 
@@ -60,9 +60,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_load_finds_the_last_store() {
+    fn load_returns_the_latest_store() {
         let page = PageNumber(3);
-        let (one, other) = (Spot { page, at: 7 }, Spot { page, at: 8 });
+        let (one, other) = (Address { page, offset: 7 }, Address { page, offset: 8 });
         let mut values = Values::default();
         values.stored(one, 1);
         values.stored(one, 2);

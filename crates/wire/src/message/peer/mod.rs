@@ -5,35 +5,37 @@
 //! connection everything arrives in the order in which it was sent; between connections there is no
 //! order, and `Interval`s make up for it.
 
-mod apart;
-mod receipts;
+mod determinants;
 mod sequential;
-mod synchronisation;
+mod snoop;
+mod sync;
 mod weak;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::PageRun;
+use super::PageRange;
 use crate::Error;
 use crate::diff::Diffs;
 use crate::frame::Message;
 use crate::ids::{Interval, PAGE_BYTES, PageBytes, PageNumber, Rank};
-pub use apart::Apart;
-pub use receipts::{Order, Orders, RECEIPTS_MAX, Receipt, Received};
-pub use sequential::{Content, Grant, SequentialMessage, Want};
-pub use synchronisation::{Arrive, FromCoordinator, Release, ToCoordinator};
-pub use weak::{Changes, Home, Subscription, WeakArrival, WeakMessage, WeakRelease, Written};
+pub use determinants::{
+    DETERMINANTS_MAX, Determinant, DeterminantLog, PhaseDeterminants, SyncEvent,
+};
+pub use sequential::{Grant, GrantContent, PageRequest, SequentialMessage};
+pub use snoop::SnoopMessage;
+pub use sync::{Arrive, FromCoordinator, Release, ToCoordinator};
+pub use weak::{DiffBatch, Home, Subscription, WeakArrival, WeakMessage, WeakRelease, WriteNotice};
 
 /// Most pages in one [`Pages`].
 pub const SERVED_PAGES_MAX: u32 = 256;
 /// Most stations in a team of real processes, of which each has a connection to each other one. The protocol itself has no such
 /// bound, and thousands are simulated.
-pub const TEAM_MAX: u16 = 64;
+pub const TEAM_SIZE_MAX: u16 = 64;
 
 /// The first words of a station that connects to another of its team, once hands are shaken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Introduction {
+pub struct PeerHello {
     /// What names the team: it follows from the lives of all its stations.
     pub team: u64,
     /// The sender's place in it.
@@ -42,10 +44,10 @@ pub struct Introduction {
 
 /// Whether the station that was introduced to belongs to the same team.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Acknowledgement(pub bool);
+pub struct PeerHelloAck(pub bool);
 
-impl Message for Introduction {}
-impl Message for Acknowledgement {}
+impl Message for PeerHello {}
+impl Message for PeerHelloAck {}
 
 /// From one station of a team to another.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
@@ -59,11 +61,11 @@ pub enum ToPeer {
     /// About sequential pages.
     Sequential(SequentialMessage),
     /// About pages that go as datagrams.
-    Apart(Apart),
+    Snoop(SnoopMessage),
     /// The sender needs nothing of the receiver any more, and will not be asked for anything.
     Leave,
     /// The sender gives the team up.
-    GiveUp,
+    Abort,
     /// Shows the receiver's failure detector that the link works.
     Heartbeat,
 }
@@ -98,9 +100,9 @@ impl ToPeer {
         match self {
             Self::Weak(WeakMessage::Pages { pages, .. })
             | Self::Sequential(
-                SequentialMessage::Copies(pages) | SequentialMessage::Renewed(pages),
+                SequentialMessage::ReadCopies(pages) | SequentialMessage::Push(pages),
             )
-            | Self::Apart(Apart::Again(pages)) => Some(pages),
+            | Self::Snoop(SnoopMessage::Retransmit(pages)) => Some(pages),
             Self::Sequential(SequentialMessage::Grant(grant)) => Some(&grant.pages),
             _ => None,
         }
@@ -111,9 +113,9 @@ impl ToPeer {
         match self {
             Self::Weak(WeakMessage::Pages { pages, .. })
             | Self::Sequential(
-                SequentialMessage::Copies(pages) | SequentialMessage::Renewed(pages),
+                SequentialMessage::ReadCopies(pages) | SequentialMessage::Push(pages),
             )
-            | Self::Apart(Apart::Again(pages)) => Some(pages),
+            | Self::Snoop(SnoopMessage::Retransmit(pages)) => Some(pages),
             Self::Sequential(SequentialMessage::Grant(grant)) => Some(&mut grant.pages),
             _ => None,
         }
@@ -126,8 +128,10 @@ impl ToPeer {
         matches!(
             self,
             Self::ToCoordinator(ToCoordinator::Arrive(_))
-                | Self::Weak(WeakMessage::Pages { .. } | WeakMessage::Applied(_))
-                | Self::Sequential(SequentialMessage::Dropped(_) | SequentialMessage::Renewed(_))
+                | Self::Weak(WeakMessage::Pages { .. } | WeakMessage::DiffAck(_))
+                | Self::Sequential(
+                    SequentialMessage::InvalidateAck(_) | SequentialMessage::Push(_)
+                )
         )
     }
 }
@@ -148,7 +152,7 @@ impl From<WeakMessage> for ToPeer {
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub struct Pages {
     /// The pages.
-    pub run: PageRun,
+    pub range: PageRange,
     /// The pages' bytes, one page after the other; empty if they were never written.
     #[serde(skip)]
     pub bytes: Bytes,
@@ -156,8 +160,9 @@ pub struct Pages {
 
 impl Pages {
     pub(super) fn attach(&mut self, bytes: Bytes) -> Result<(), Error> {
-        let whole = self.run.count as usize * PAGE_BYTES;
-        if self.run.count > SERVED_PAGES_MAX || !(bytes.is_empty() || bytes.len() == whole) {
+        let expected_len = self.range.count as usize * PAGE_BYTES;
+        if self.range.count > SERVED_PAGES_MAX || !(bytes.is_empty() || bytes.len() == expected_len)
+        {
             return Err(Error::Invalid("pages with too many or too few bytes"));
         }
         self.bytes = bytes;
@@ -165,10 +170,10 @@ impl Pages {
     }
 
     /// Each page with its bytes; `None` where they are all zero.
-    pub fn each(&self) -> impl Iterator<Item = (PageNumber, Option<&PageBytes>)> {
+    pub fn iter(&self) -> impl Iterator<Item = (PageNumber, Option<&PageBytes>)> {
         let (pages, _) = self.bytes.as_chunks::<PAGE_BYTES>();
         let bytes = pages.iter().map(Some).chain(std::iter::repeat(None));
-        self.run.pages().zip(bytes)
+        self.range.pages().zip(bytes)
     }
 
     /// The bytes of some of the pages; none if they are all zero.
@@ -176,12 +181,12 @@ impl Pages {
     /// # Panics
     /// If the run leaves that of the pages.
     #[must_use]
-    pub fn bytes_of(&self, run: PageRun) -> &[u8] {
+    pub fn bytes_of(&self, range: PageRange) -> &[u8] {
         if self.bytes.is_empty() {
             return &[];
         }
-        let first = (run.first.0 - self.run.first.0) as usize;
-        &self.bytes[first * PAGE_BYTES..][..run.count as usize * PAGE_BYTES]
+        let first = (range.first.0 - self.range.first.0) as usize;
+        &self.bytes[first * PAGE_BYTES..][..range.count as usize * PAGE_BYTES]
     }
 
     /// Some of the pages.
@@ -189,26 +194,26 @@ impl Pages {
     /// # Panics
     /// If the run leaves that of the pages.
     #[must_use]
-    pub fn part(&self, run: PageRun) -> Self {
-        let bytes = self.bytes.slice_ref(self.bytes_of(run));
-        Self { run, bytes }
+    pub fn slice(&self, range: PageRange) -> Self {
+        let bytes = self.bytes.slice_ref(self.bytes_of(range));
+        Self { range, bytes }
     }
 }
 
 impl Message for ToPeer {
-    fn attachments<'a>(&'a self, mut lend: impl FnMut(&'a [u8])) {
+    fn attachments<'a>(&'a self, mut visit: impl FnMut(&'a [u8])) {
         match self {
-            Self::Weak(WeakMessage::Changes(changes)) => lend(changes.diffs.as_bytes()),
+            Self::Weak(WeakMessage::Diffs(batch)) => visit(batch.diffs.as_bytes()),
             _ => self
                 .pages()
                 .into_iter()
-                .for_each(|pages| lend(&pages.bytes)),
+                .for_each(|pages| visit(&pages.bytes)),
         }
     }
 
     fn attach(&mut self, mut take: impl FnMut() -> Result<Bytes, Error>) -> Result<(), Error> {
         match self {
-            Self::Weak(WeakMessage::Changes(changes)) => changes.diffs = Diffs::parse(take()?)?,
+            Self::Weak(WeakMessage::Diffs(batch)) => batch.diffs = Diffs::parse(take()?)?,
             _ => {
                 if let Some(pages) = self.pages_mut() {
                     pages.attach(take()?)?;

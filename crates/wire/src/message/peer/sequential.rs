@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{PageRun, Pages};
+use super::{PageRange, Pages};
 use crate::RankSet;
 use crate::ids::{Interval, Rank};
 
@@ -11,22 +11,22 @@ use crate::ids::{Interval, Rank};
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum SequentialMessage {
     /// A station wants pages. Whoever does not own them passes this on.
-    Want(Want),
+    Request(PageRequest),
     /// Copies of pages that were wanted, to load from.
-    Copies(Pages),
+    ReadCopies(Pages),
     /// Copies of pages that the receiver had, and will need again behind the next barrier.
-    Renewed(Pages),
+    Push(Pages),
     /// The receiver owns pages that it wanted.
     Grant(Grant),
-    /// The receiver's copies are out of date from now on: the `heir` wants to store.
-    Drop {
+    /// The receiver's copies are out of date from now on: the `new_owner` wants to store.
+    Invalidate {
         /// The pages.
-        run: PageRun,
+        range: PageRange,
         /// Who is to be told when they are gone.
-        heir: Rank,
+        new_owner: Rank,
     },
     /// The sender has no copies of these pages any more.
-    Dropped(PageRun),
+    InvalidateAck(PageRange),
 }
 
 impl SequentialMessage {
@@ -34,7 +34,7 @@ impl SequentialMessage {
     #[must_use]
     pub fn interval(&self) -> Option<Interval> {
         match self {
-            Self::Want(want) => Some(want.interval),
+            Self::Request(request) => Some(request.interval),
             _ => None,
         }
     }
@@ -42,35 +42,35 @@ impl SequentialMessage {
 
 /// A wish for pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Want {
+pub struct PageRequest {
     /// The interval in which they will come.
     pub interval: Interval,
     /// Who wants them.
-    pub asker: Rank,
+    pub requester: Rank,
     /// The pages.
-    pub run: PageRun,
+    pub range: PageRange,
     /// To own them and store; else to load.
-    pub stores: bool,
+    pub is_write: bool,
 }
 
 /// Pages change their owner.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub struct Grant {
-    /// The pages, with their bytes if they were [`Sent`](Content::Sent).
+    /// The pages, with their bytes if they were [`Attached`](GrantContent::Attached).
     pub pages: Pages,
     /// What the receiver is to find in them.
-    pub content: Content,
+    pub content: GrantContent,
     /// Who has copies still, and tells the receiver when they are gone.
-    pub copies: RankSet,
+    pub copyset: RankSet,
 }
 
 /// Where the bytes of pages are that change their owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Content {
+pub enum GrantContent {
     /// Nobody has touched them: they are as in the recovery line that the team went on from, or else zero.
     Untouched,
     /// The receiver has copies.
-    Kept,
+    Cached,
     /// Here.
-    Sent,
+    Attached,
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{PageRun, Pages};
+use super::{PageRange, Pages};
 use crate::diff::Diffs;
 use crate::ids::{Interval, Rank};
 
@@ -15,7 +15,7 @@ pub enum WeakMessage {
         /// The sender's interval.
         interval: Interval,
         /// The pages, all with this manager.
-        run: PageRun,
+        range: PageRange,
     },
     /// The homes of a run that was claimed.
     Claimed(Vec<Home>),
@@ -24,7 +24,7 @@ pub enum WeakMessage {
         /// The sender's interval, in which it will have the reply.
         interval: Interval,
         /// The pages.
-        run: PageRun,
+        range: PageRange,
         /// What is to be sent of them later.
         subscription: Subscription,
     },
@@ -36,9 +36,9 @@ pub enum WeakMessage {
         pages: Pages,
     },
     /// What the sender has changed in pages whose home the receiver is.
-    Changes(Changes),
+    Diffs(DiffBatch),
     /// All [`Changes`] of the receiver through this one, counted from 1, are in their pages.
-    Applied(u64),
+    DiffAck(u64),
 }
 
 impl WeakMessage {
@@ -49,8 +49,8 @@ impl WeakMessage {
             Self::Claim { interval, .. }
             | Self::Fetch { interval, .. }
             | Self::Pages { interval, .. } => Some(*interval),
-            Self::Changes(changes) => Some(changes.interval),
-            Self::Claimed(_) | Self::Applied(_) => None,
+            Self::Diffs(batch) => Some(batch.interval),
+            Self::Claimed(_) | Self::DiffAck(_) => None,
         }
     }
 }
@@ -59,23 +59,23 @@ impl WeakMessage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct Subscription {
     /// So many times,
-    pub times: u8,
+    pub pushes: u8,
     /// so many barriers after the one behind which it was out of date.
-    pub after: u8,
+    pub delay: u8,
 }
 
 /// The home of a run of pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Home {
     /// The pages.
-    pub run: PageRun,
+    pub range: PageRange,
     /// Who keeps them.
     pub rank: Rank,
 }
 
 /// Changed bytes on their way home.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
-pub struct Changes {
+pub struct DiffBatch {
     /// The interval in which they were made.
     pub interval: Interval,
     /// The bytes.
@@ -87,29 +87,29 @@ pub struct Changes {
 #[derive(Debug, Clone, PartialEq, Hash, Default, Serialize, Deserialize)]
 pub struct WeakArrival {
     /// Pages that it wrote and others may have copies of, ascending.
-    pub written: Vec<PageRun>,
+    pub write_notices: Vec<PageRange>,
     /// Those of them that it would be a better home for, ascending.
-    pub wanted: Vec<PageRun>,
+    pub migration_requests: Vec<PageRange>,
     /// How many [`Changes`] it has sent to each rank so far.
-    pub sent: Vec<u64>,
+    pub diffs_sent: Vec<u64>,
 }
 
 /// What a station hears of weak pages when a barrier opens.
 #[derive(Debug, Clone, PartialEq, Hash, Default, Serialize, Deserialize)]
 pub struct WeakRelease {
     /// Pages written in the interval, ascending: all copies but a sole writer's are out of date.
-    pub written: Vec<Written>,
+    pub write_notices: Vec<WriteNotice>,
     /// Pages that move to their sole writer, ascending.
-    pub moved: Vec<Home>,
+    pub migrations: Vec<Home>,
     /// How many [`Changes`] each rank has sent to the receiver so far.
-    pub expected: Vec<u64>,
+    pub diffs_expected: Vec<u64>,
 }
 
 /// Pages that were written in an interval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Written {
+pub struct WriteNotice {
     /// The pages.
-    pub run: PageRun,
+    pub range: PageRange,
     /// Who wrote them, if it was one alone.
-    pub sole: Option<Rank>,
+    pub sole_writer: Option<Rank>,
 }

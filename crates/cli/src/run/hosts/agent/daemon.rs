@@ -14,7 +14,7 @@ use super::members::Members;
 use super::{is_same_user, replicas};
 use crate::run::clock::ActiveClock;
 use crate::run::hosts::network::{Responder, reach};
-use crate::run::hosts::protocol::{Reply, Request, Survey, spawn_writer};
+use crate::run::hosts::protocol::{HostInfo, Reply, Request, spawn_writer};
 use crate::run::hosts::spawn;
 use crate::signals;
 
@@ -22,9 +22,9 @@ const TICK: Duration = Duration::from_millis(10);
 /// Failure timeout assumed until there is a job.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Failure timeouts to wait for a launcher whose connection has closed.
-const SHORT_LINGER: u32 = 5;
+const SHORT_GRACE_TIMEOUTS: u32 = 5;
 /// Failure timeouts to wait for a silent launcher, or for a cluster without leader or stations.
-const LONG_LINGER: u32 = 30;
+const LONG_GRACE_TIMEOUTS: u32 = 30;
 /// Time for the last message to reach the launchers before the daemon exits.
 const FLUSH_DELAY: Duration = Duration::from_millis(200);
 
@@ -39,7 +39,7 @@ enum Input {
 struct Launcher {
     stream: UnixStream,
     replies: SyncSender<Reply>,
-    heard_at: Duration,
+    last_seen: Duration,
 }
 
 struct Daemon {
@@ -48,7 +48,7 @@ struct Daemon {
     launchers: BTreeMap<u64, Launcher>,
     connections: u64,
     /// When the last message from any launcher arrived.
-    heard_at: Duration,
+    last_seen: Duration,
     /// Reserves the page server's port between `Prepare` and `Start`.
     responder: Option<Responder>,
     members: Option<Members>,
@@ -74,13 +74,13 @@ pub(super) fn run(listener: UnixListener) -> anyhow::Result<()> {
         clock: ActiveClock::new(),
         launchers: BTreeMap::new(),
         connections: 0,
-        heard_at: Duration::ZERO,
+        last_seen: Duration::ZERO,
         responder: None,
         members: None,
     };
     let result = daemon.serve(&inbox);
     if let Err(error) = &result {
-        daemon.broadcast(&Reply::Failed(crate::with_causes(error)));
+        daemon.broadcast(&Reply::Failed(crate::format_error_chain(error)));
         std::thread::sleep(FLUSH_DELAY);
     }
     // Connections close only when the process exits, which shows launchers that nothing is left.
@@ -116,9 +116,9 @@ impl Daemon {
         match input {
             Input::Connected(stream) => self.attach(stream)?,
             Input::Received(number, request) => {
-                self.heard_at = self.clock.now();
+                self.last_seen = self.clock.now();
                 if let Some(launcher) = self.launchers.get_mut(&number) {
-                    launcher.heard_at = self.heard_at;
+                    launcher.last_seen = self.last_seen;
                 }
                 if let Some(request) = request {
                     return self.execute(number, request);
@@ -137,7 +137,7 @@ impl Daemon {
 
     fn attach(&mut self, stream: UnixStream) -> io::Result<()> {
         self.connections += 1;
-        self.heard_at = self.clock.now();
+        self.last_seen = self.clock.now();
         let (number, inputs) = (self.connections, self.inputs.clone());
         let reader = BufReader::new(stream.try_clone()?);
         spawn("plurix-requests", move || {
@@ -149,7 +149,7 @@ impl Daemon {
         let launcher = Launcher {
             replies: spawn_writer(stream.try_clone()?)?,
             stream,
-            heard_at: self.heard_at,
+            last_seen: self.last_seen,
         };
         self.launchers.insert(number, launcher);
         let job = self.members.as_ref().map(|it| &it.job);
@@ -165,11 +165,11 @@ impl Daemon {
                 self.stop_members();
                 let responder = Responder::start().context("cannot listen on a TCP port")?;
                 let replica = dir.map(|dir| replicas::newest(Path::new(&dir)));
-                let survey = Survey {
+                let info = HostInfo {
                     endpoint: self.responder.insert(responder).endpoint.clone(),
                     replica: replica.transpose()?.flatten(),
                 };
-                self.reply(number, Reply::Prepared(survey));
+                self.reply(number, Reply::Prepared(info));
             }
             Request::Reach {
                 endpoints,
@@ -222,15 +222,18 @@ impl Daemon {
         let timeout = job.map_or(FAILURE_TIMEOUT, |job| job.failure_timeout);
         // Without a data directory no other launcher can attach, so the result would be lost.
         let outlives_launcher = job.is_some_and(|job| job.is_committed && job.dir.is_some());
-        let (short, long) = (SHORT_LINGER * timeout, LONG_LINGER * timeout);
+        let (short, long) = (
+            SHORT_GRACE_TIMEOUTS * timeout,
+            LONG_GRACE_TIMEOUTS * timeout,
+        );
         self.launchers.retain(|_, launcher| {
-            let is_alive = now - launcher.heard_at < long;
+            let is_alive = now - launcher.last_seen < long;
             if !is_alive {
                 let _ = launcher.stream.shutdown(Shutdown::Both);
             }
             is_alive
         });
-        let unattended = now - self.heard_at;
+        let unattended = now - self.last_seen;
         match &mut self.members {
             None => self.launchers.is_empty() && (self.connections > 0 || unattended > short),
             Some(members) if outlives_launcher => {

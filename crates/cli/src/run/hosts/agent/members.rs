@@ -17,14 +17,14 @@ use super::placement::place;
 use super::presence::Presence;
 use super::replicas;
 use crate::member_events::{MemberEvent, MemberLine};
-use crate::run::ending::{SERVER_GRACE, STATION_GRACE};
 use crate::run::event::{Event, ProcessEvent};
 use crate::run::hosts::keys::temporary_dir;
 use crate::run::hosts::protocol::{Job, Reply, Server, agent_number};
-use crate::run::plan::Who;
-use crate::run::probe::{Probe, leader_first};
+use crate::run::kill_spec::MemberId;
 use crate::run::process::Process;
 use crate::run::slot::{self, Slot};
+use crate::run::status_probe::{Probe, leader_first};
+use crate::run::teardown::{SERVER_GRACE, STATION_GRACE};
 
 /// Interval between status requests while all stations are connected.
 const STATUS_PERIOD: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ const CHECK_PERIOD: Duration = Duration::from_millis(50);
 pub(super) struct Members {
     pub(super) job: Job,
     host: usize,
-    slots: BTreeMap<Who, Slot>,
+    slots: BTreeMap<MemberId, Slot>,
     events: Sender<Event>,
     inbox: Receiver<Event>,
     probe: Probe,
@@ -102,7 +102,7 @@ impl Members {
         if let Some(server) = members.server().cloned() {
             let job = &members.job;
             members.is_seeding = server.is_seed && !job.is_committed && job.servers.len() > 1;
-            members.launch(server.who)?;
+            members.launch(server.member)?;
         }
         Ok(members)
     }
@@ -121,10 +121,10 @@ impl Members {
         }
     }
 
-    fn launch(&mut self, who: Who) -> anyhow::Result<()> {
+    fn launch(&mut self, member: MemberId) -> anyhow::Result<()> {
         let runtime = self.runtime.path();
         let mut arguments: Vec<OsString> = Vec::new();
-        if let Who::Station(number) = who {
+        if let MemberId::Station(number) = member {
             arguments.extend(["station".into(), format!("--station={number}").into()]);
             arguments.push(format!("--join={}", self.address).into());
             arguments.extend_from_slice(&self.job.station_arguments);
@@ -155,8 +155,8 @@ impl Members {
             "--keys".into(),
             runtime.join("keys").into(),
         ]);
-        let slot = self.slots.entry(who).or_default();
-        slot.start(who, &runtime.join("plurix"), &arguments, &self.events)?;
+        let slot = self.slots.entry(member).or_default();
+        slot.start(member, &runtime.join("plurix"), &arguments, &self.events)?;
         Ok(())
     }
 
@@ -167,31 +167,37 @@ impl Members {
     pub(super) fn poll(&mut self, now: Duration, replies: &mut Vec<Reply>) -> anyhow::Result<()> {
         while let Ok(event) = self.inbox.try_recv() {
             match event {
-                Event::Process { who, .. } if !self.slots.contains_key(&who) => {}
-                Event::Process { who, at, what, .. } => match what {
-                    ProcessEvent::Line(text) => self.line(who, at, text, replies),
-                    ProcessEvent::Ended => self.exited(who, at, replies)?,
+                Event::Process { member, .. } if !self.slots.contains_key(&member) => {}
+                Event::Process {
+                    member, at, event, ..
+                } => match event {
+                    ProcessEvent::Line(text) => self.handle_line(member, at, text, replies),
+                    ProcessEvent::Exited => self.handle_exit(member, at, replies)?,
                 },
-                Event::Probe { asked, status, .. } => {
+                Event::Probe {
+                    requested_at,
+                    status,
+                    ..
+                } => {
                     if status.stations.iter().any(|it| !it.observer) {
                         self.status_at = now;
                     }
-                    self.reconcile(asked, &status, replies)?;
+                    self.reconcile(requested_at, &status, replies)?;
                 }
                 _ => {}
             }
         }
-        if let Some(who) = self.server().map(|it| it.who)
-            && self.slots[&who].is_restart_due(Instant::now())
+        if let Some(member) = self.server().map(|it| it.member)
+            && self.slots[&member].is_restart_due(Instant::now())
         {
-            self.launch(who)?;
+            self.launch(member)?;
         }
         if now - self.checked_at >= CHECK_PERIOD {
             self.checked_at = now;
             let killed = slot::kill_stopped(&mut self.slots, now, self.job.failure_timeout);
             replies.extend(killed.into_iter().map(Reply::Notice));
             if self.retired.is_none() && self.settled != Some(self.presence.view().stations) {
-                self.probe.poke();
+                self.probe.poll_now();
             }
         }
         if now - self.reported_at >= STATUS_PERIOD {
@@ -205,10 +211,16 @@ impl Members {
         Ok(())
     }
 
-    fn line(&mut self, who: Who, at: Instant, text: String, replies: &mut Vec<Reply>) {
-        let slot = self.slots.entry(who).or_default();
+    fn handle_line(
+        &mut self,
+        member: MemberId,
+        at: Instant,
+        text: String,
+        replies: &mut Vec<Reply>,
+    ) {
+        let slot = self.slots.entry(member).or_default();
         match serde_json::from_str(&text) {
-            Ok(MemberLine::Ready(_)) if who.is_server() && self.is_seeding => {
+            Ok(MemberLine::Ready(_)) if member.is_server() && self.is_seeding => {
                 (self.is_seeding, slot.is_killed) = (false, true);
                 slot.process.iter().for_each(|it| it.signal(Signal::TERM));
                 return;
@@ -218,13 +230,18 @@ impl Members {
             Ok(MemberLine::Event(_)) => {}
             Err(_) => slot.last_line.clone_from(&text),
         }
-        replies.push(Reply::Line { who, text });
+        replies.push(Reply::Line { member, text });
     }
 
-    fn exited(&mut self, who: Who, at: Instant, replies: &mut Vec<Reply>) -> anyhow::Result<()> {
-        let slot = self.slots.entry(who).or_default();
-        let exited = match slot.exited(who, at) {
-            Err(error) if !who.is_server() && self.job.is_committed => {
+    fn handle_exit(
+        &mut self,
+        member: MemberId,
+        at: Instant,
+        replies: &mut Vec<Reply>,
+    ) -> anyhow::Result<()> {
+        let slot = self.slots.entry(member).or_default();
+        let exited = match slot.exited(member, at) {
+            Err(error) if !member.is_server() && self.job.is_committed => {
                 return self.retire(error.to_string(), replies);
             }
             exited => exited?,
@@ -233,16 +250,16 @@ impl Members {
             && !slot.is_killed
         {
             let cause = format!("{} on host {}", exited.cause, self.job.hosts[self.host]);
-            replies.push(Reply::Died { who, cause });
+            replies.push(Reply::Exited { member, cause });
         }
         self.settled = None;
-        self.probe.poke();
+        self.probe.poll_now();
         Ok(())
     }
 
     /// Hands this host's stations over to the other hosts, by giving up the agent's number.
     fn retire(&mut self, reason: String, replies: &mut Vec<Reply>) -> anyhow::Result<()> {
-        let stations = self.slots.extract_if(.., |who, _| !who.is_server());
+        let stations = self.slots.extract_if(.., |member, _| !member.is_server());
         let processes = stations.filter_map(|(_, slot)| slot.process).collect();
         terminate(processes, Duration::ZERO);
         self.presence = Presence::spawn(self.address.clone(), self.credentials.clone(), None)?;
@@ -251,10 +268,10 @@ impl Members {
         Ok(())
     }
 
-    /// Starts and kills stations according to a status that was requested at `asked`.
+    /// Starts and kills stations according to a status that was requested at `requested_at`.
     fn reconcile(
         &mut self,
-        asked: Instant,
+        requested_at: Instant,
         status: &Status,
         replies: &mut Vec<Reply>,
     ) -> anyhow::Result<()> {
@@ -262,28 +279,28 @@ impl Members {
         if self.retired.is_some() {
             return Ok(());
         }
-        let killed = slot::kill_dropped(&mut self.slots, asked, status);
+        let killed = slot::kill_dropped(&mut self.slots, requested_at, status);
         replies.extend(killed.into_iter().map(Reply::Notice));
         let members = status.stations.iter().map(|it| (it.station, it.connected));
         let connected: BTreeMap<_, _> = members.collect();
         // After a restart of the whole cluster, the other agents need time to rejoin.
         let joined_at = self.presence.view().joined_at;
         let may_take_over = self.job.is_committed
-            && joined_at.is_some_and(|at| asked > at + self.job.failure_timeout);
+            && joined_at.is_some_and(|at| requested_at > at + self.job.failure_timeout);
         let is_alive = |host| !may_take_over || connected.contains_key(&agent_number(host));
         let alive: Vec<_> = (0..self.job.hosts.len()).map(is_alive).collect();
         let mut is_complete = true;
         for (number, host) in (1..).zip(place(&self.job.homes, &alive)) {
-            let who = Who::Station(number);
+            let member = MemberId::Station(number);
             let listed = connected.get(&number).copied();
             is_complete &= listed == Some(true);
-            match self.slots.get(&who) {
-                Some(slot) if !slot.is_restart_due(asked) => {
+            match self.slots.get(&member) {
+                Some(slot) if !slot.is_restart_due(requested_at) => {
                     is_complete &= slot.process.is_some();
                 }
                 // Another host has taken the station over.
-                Some(_) if listed == Some(true) => drop(self.slots.remove(&who)),
-                Some(_) => self.launch(who)?,
+                Some(_) if listed == Some(true) => drop(self.slots.remove(&member)),
+                Some(_) => self.launch(member)?,
                 None if host != self.host || listed == Some(true) => {}
                 // A disconnected station may return, unless it belongs to an earlier run.
                 None if listed.is_some() && self.job.is_committed => {}
@@ -292,9 +309,9 @@ impl Members {
                     if home != self.host {
                         let (home, here) = (&self.job.hosts[home], &self.job.hosts[self.host]);
                         let cause = format!("host {home} failed; restarting on host {here}");
-                        replies.push(Reply::Died { who, cause });
+                        replies.push(Reply::Exited { member, cause });
                     }
-                    self.launch(who)?;
+                    self.launch(member)?;
                 }
             }
         }
@@ -317,7 +334,7 @@ impl Members {
 
     /// Stops the stations and then the page server, and removes the temporary files.
     pub(super) fn stop(mut self) {
-        self.probe.end();
+        self.probe.stop();
         for (servers, grace) in [(false, STATION_GRACE), (true, SERVER_GRACE)] {
             let slots = self
                 .slots

@@ -53,7 +53,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     // Started through /proc, the process would be listed as "exe".
     rustix::thread::set_name(c"plurix")?;
     match &options.name {
-        None => output::line(executable_identity()?),
+        None => output::print_line(executable_identity()?),
         Some(_) if options.daemon => {
             if options.in_step {
                 set_parent_process_death_signal(Some(Signal::TERM))?;

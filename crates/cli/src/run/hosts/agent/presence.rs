@@ -47,7 +47,9 @@ impl Presence {
         options.join_timeout = Duration::ZERO;
         let view = Arc::default();
         let shared = Arc::downgrade(&view);
-        spawn("plurix-presence", move || stay(&address, &options, &shared))?;
+        spawn("plurix-presence", move || {
+            rejoin_loop(&address, &options, &shared)
+        })?;
         Ok(Self(view))
     }
 
@@ -75,7 +77,7 @@ fn update<T>(view: &Mutex<View>, change: impl FnOnce(&mut View) -> T) -> T {
 }
 
 /// Rejoins for as long as the agent runs the job. The daemon limits that time.
-fn stay(address: &Address, options: &Options, shared: &Weak<Mutex<View>>) {
+fn rejoin_loop(address: &Address, options: &Options, shared: &Weak<Mutex<View>>) {
     let (mut delay, mut report_at) = (PERIOD, Some(Instant::now() + REPORT_AFTER));
     loop {
         let joined = Station::join(address, options.clone());
@@ -133,7 +135,7 @@ fn observe(
 }
 
 fn has_work(station: &mut Station) -> plurix::Result<bool> {
-    let programs = plurix_programs::list(station)?;
-    let is_running = programs.iter().any(|it| it.state == State::Running);
-    Ok(is_running || station.activities()?.outstanding() > 0)
+    let jobs = plurix_programs::list(station)?;
+    let is_running = jobs.iter().any(|it| it.state == State::Running);
+    Ok(is_running || station.task_counts()?.outstanding() > 0)
 }

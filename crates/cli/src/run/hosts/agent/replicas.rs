@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leftovers_are_no_replicas_but_a_damaged_replica_is_an_error() {
+    fn leftovers_are_ignored_but_damaged_replica_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         let replica = dir.path().join("server-1-0123abcd");
         fs::create_dir(&replica).unwrap();

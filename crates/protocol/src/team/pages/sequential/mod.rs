@@ -21,40 +21,40 @@
 //!    one station's part of a cut.
 //! 4. What a worker has waited for stays long enough for it to go on.
 
-mod ask;
-mod clusters;
-mod demands;
-mod lingering;
-mod migration;
-mod renewals;
+mod delayed_invalidation;
+mod fault;
+mod migratory;
+mod prefetch_spatial;
+mod push;
+mod serve;
 mod state;
 
-use plurix_wire::canary::{self, Canary};
-use plurix_wire::message::PageRun;
-use plurix_wire::message::peer::{Content, Grant, Pages, SequentialMessage, ToPeer};
+use plurix_wire::message::PageRange;
+use plurix_wire::message::peer::{Grant, GrantContent, Pages, SequentialMessage, ToPeer};
+use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{PageNumber, Rank, RankSet};
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::super::{Context, Error};
-use super::copies::Copies;
+use super::copyset::Copysets;
+use super::prefetch_markov::MarkovPrefetcher;
+use super::prefetch_sequential::SequentialPrefetcher;
 use super::regions::Regions;
-use super::streams::Streams;
-use super::tally::Tally;
-use super::trails::Trail;
+use super::stat_counter::StatCounter;
 use super::{Access, PageProtocol, Region, Settings, Sharing, View};
 use crate::page_set::PageSet;
-use crate::team::turns::Prize;
+use crate::team::hold_window::Resource;
 use crate::{Span, Time};
-use clusters::Clusters;
-use demands::Demand;
-use lingering::Lingering;
-use migration::Migration;
-use renewals::Renewals;
+use delayed_invalidation::DelayedInvalidations;
+use migratory::MigratoryDetector;
+use prefetch_spatial::SpatialPrefetcher;
+use push::PushPredictor;
+use serve::RemoteRequest;
 use state::{Entry, State};
 
 /// Once a worker is awake, what it has waited for is not taken away before it could load or store: for such a part of
-/// [`Settings::hold`].
-const USE_PART: u64 = 20;
+/// [`Settings::page_hold_time`].
+const USE_TIME_DIVISOR: u64 = 20;
 
 /// The protocol of sequential pages at work.
 pub(in crate::team) struct Sequential<'a, V> {
@@ -68,51 +68,51 @@ pub(in crate::team) struct SequentialPages {
     settings: Settings,
     regions: Regions<Entry>,
     /// Of pages that are owned here.
-    copies: Copies,
+    copysets: Copysets,
     /// Ways through loads that are no walks.
-    trail: Trail,
+    read_predictor: MarkovPrefetcher,
     /// Ways through stores that had to wait for others.
-    store_trail: Trail,
+    write_predictor: MarkovPrefetcher,
     /// Loads that stores follow.
-    migration: Migration,
+    migratory: MigratoryDetector,
     /// Misses in no order.
-    clusters: Clusters,
+    spatial: SpatialPrefetcher,
     /// What others need behind barriers.
-    renewals: Renewals,
+    pushes: PushPredictor,
     /// Pages that others have taken since the last barrier. Whoever wants many of them back fights over them.
-    taken: FxHashSet<PageNumber>,
+    lost_pages: FxHashSet<PageNumber>,
     /// Walks that load,
-    misses: Streams,
+    read_streams: SequentialPrefetcher,
     /// and those that store.
-    stores: Streams,
+    write_streams: SequentialPrefetcher,
     /// Pages that have been asked for.
-    asked: u64,
+    in_flight: u64,
     /// Those of them that are to be stored to.
-    claims: FxHashMap<PageNumber, Claim>,
-    lingering: Lingering,
+    pending_writes: FxHashMap<PageNumber, PendingWrite>,
+    delayed: DelayedInvalidations,
     /// Copies that are to go, of pages that the program stores to already.
-    unconfirmed: u64,
+    unacked_invalidations: u64,
     /// What others want and cannot have yet.
-    demands: Vec<Demand>,
+    deferred: Vec<RemoteRequest>,
     /// Pages that workers wait for.
     awaited: u64,
     /// When one of them came last.
-    last_came: Time,
+    last_arrival: Time,
     /// For how long a page is kept at most until they have come.
-    patience: Span,
+    retention_timeout: Span,
     /// When they are to be looked at again.
-    pub(super) due: Time,
+    pub(super) next_check: Time,
     /// Pages that have come from others so far.
-    pub(super) fetched: Tally,
+    pub(super) fetched: StatCounter,
 }
 
 /// How far a page is on its way to being stored to.
 #[derive(Debug, Clone, Default)]
-struct Claim {
+struct PendingWrite {
     /// Who had copies when the page was granted. `None` before that.
-    copies: Option<RankSet>,
+    copyset: Option<RankSet>,
     /// Who has confirmed that his is gone.
-    gone: RankSet,
+    acked: RankSet,
 }
 
 impl SequentialPages {
@@ -120,41 +120,41 @@ impl SequentialPages {
         Self {
             settings,
             regions: Regions::new(rank, size),
-            copies: Copies::default(),
-            trail: Trail::default(),
-            store_trail: Trail::default(),
-            migration: Migration::default(),
-            clusters: Clusters::default(),
-            renewals: Renewals::default(),
-            taken: FxHashSet::default(),
-            misses: Streams::default(),
-            stores: Streams::default(),
-            asked: 0,
-            claims: FxHashMap::default(),
-            lingering: Lingering::default(),
-            unconfirmed: 0,
-            demands: Vec::new(),
+            copysets: Copysets::default(),
+            read_predictor: MarkovPrefetcher::default(),
+            write_predictor: MarkovPrefetcher::default(),
+            migratory: MigratoryDetector::default(),
+            spatial: SpatialPrefetcher::default(),
+            pushes: PushPredictor::default(),
+            lost_pages: FxHashSet::default(),
+            read_streams: SequentialPrefetcher::default(),
+            write_streams: SequentialPrefetcher::default(),
+            in_flight: 0,
+            pending_writes: FxHashMap::default(),
+            delayed: DelayedInvalidations::default(),
+            unacked_invalidations: 0,
+            deferred: Vec::new(),
             awaited: 0,
-            last_came: Time(0),
-            patience: demands::PATIENCE_MIN,
-            due: Time(u64::MAX),
-            fetched: Tally::default(),
+            last_arrival: Time(0),
+            retention_timeout: serve::MIN_RETENTION,
+            next_check: Time(u64::MAX),
+            fetched: StatCounter::default(),
         }
     }
 
     /// Whether others wait for some that are here, or come here.
-    pub(in crate::team) fn is_wanted(&self) -> bool {
-        !self.demands.is_empty()
+    pub(in crate::team) fn has_deferred_requests(&self) -> bool {
+        !self.deferred.is_empty()
     }
 
     /// Whether a worker waits for one.
-    pub(in crate::team) fn awaits(&self) -> bool {
+    pub(in crate::team) fn is_awaiting_page(&self) -> bool {
         self.awaited > 0
     }
 
     /// When a worker last got a page that it had waited for.
-    pub(in crate::team) fn last_came(&self) -> Time {
-        self.last_came
+    pub(in crate::team) fn last_arrival(&self) -> Time {
+        self.last_arrival
     }
 
     /// Whether there are none.
@@ -163,31 +163,31 @@ impl SequentialPages {
     }
 
     /// Whether a page is one of these.
-    pub(super) fn has(&self, page: PageNumber) -> bool {
+    pub(super) fn contains(&self, page: PageNumber) -> bool {
         self.regions.region(page).is_some()
     }
 
     /// Of how many pages of each region the station was told.
-    pub(super) fn told(&self) -> impl Iterator<Item = (PageRun, u64)> {
-        self.regions.told()
+    pub(super) fn invalidation_counts(&self) -> impl Iterator<Item = (PageRange, u64)> {
+        self.regions.invalidation_counts()
     }
 
-    pub(super) fn is_apart_from(&self, region: &Region) -> bool {
-        self.regions.is_apart(region)
+    pub(super) fn is_disjoint(&self, region: &Region) -> bool {
+        self.regions.is_disjoint(region)
     }
 
     pub(super) fn add_region(&mut self, region: Region) {
-        let here = self.regions.rank;
-        self.regions.add(region, |place, manager| {
-            Entry::fresh(place.unwrap_or(manager), here)
+        let own_rank = self.regions.rank;
+        self.regions.add(region, |initial_rank, manager| {
+            Entry::new(initial_rank.unwrap_or(manager), own_rank)
         });
     }
 
     pub(super) fn sharing(&self, page: PageNumber) -> Option<Sharing> {
         let entry = self.regions.get(page)?;
         entry.state.is_owned().then(|| Sharing {
-            is_unseen: entry.state == State::Sole,
-            copies: self.copies.of(page),
+            is_exclusive: entry.state == State::Exclusive,
+            copyset: self.copysets.get(page),
         })
     }
 
@@ -204,24 +204,24 @@ impl SequentialPages {
     }
 
     /// What was asked for has come.
-    fn arrived(&mut self, page: PageNumber, now: Time) {
-        self.asked -= 1;
-        self.entry(page).asked = Access::None;
+    fn complete_request(&mut self, page: PageNumber, now: Time) {
+        self.in_flight -= 1;
+        self.entry(page).requested = Access::None;
         self.wake(page, now);
     }
 
     /// Whoever waits for a page goes on, or asks again.
     fn wake(&mut self, page: PageNumber, now: Time) {
-        let wake_up = self.settings.wake_up;
+        let timeout = self.settings.wake_up_timeout;
         let entry = self.entry(page);
         if std::mem::take(&mut entry.is_awaited) {
-            entry.kept_until = now + wake_up;
+            entry.retain_until = now + timeout;
             self.awaited -= 1;
-            self.last_came = now;
+            self.last_arrival = now;
         }
     }
 
-    fn is_of_team(&self, rank: Rank) -> bool {
+    fn is_valid_rank(&self, rank: Rank) -> bool {
         rank.0 < self.regions.size
     }
 }
@@ -229,275 +229,292 @@ impl SequentialPages {
 impl<V: View> PageProtocol for Sequential<'_, V> {
     type Message = SequentialMessage;
 
-    fn is_sound(&self, message: &ToPeer) -> bool {
+    fn is_valid(&self, message: &ToPeer) -> bool {
         let ToPeer::Sequential(message) = message else {
             return true;
         };
         match message {
-            SequentialMessage::Want(want) => {
-                self.pages.regions.hold(want.run) && self.pages.is_of_team(want.asker)
+            SequentialMessage::Request(request) => {
+                self.pages.regions.contains(request.range)
+                    && self.pages.is_valid_rank(request.requester)
             }
-            SequentialMessage::Copies(pages) | SequentialMessage::Renewed(pages) => {
-                self.pages.regions.hold(pages.run)
+            SequentialMessage::ReadCopies(pages) | SequentialMessage::Push(pages) => {
+                self.pages.regions.contains(pages.range)
             }
             SequentialMessage::Grant(grant) => {
-                self.pages.regions.hold(grant.pages.run)
-                    && grant.copies.is_within(self.context.size)
+                self.pages.regions.contains(grant.pages.range)
+                    && grant.copyset.is_within(self.context.size)
             }
-            SequentialMessage::Drop { run, heir } => {
-                self.pages.regions.hold(*run) && self.pages.is_of_team(*heir)
+            SequentialMessage::Invalidate { range, new_owner } => {
+                self.pages.regions.contains(*range) && self.pages.is_valid_rank(*new_owner)
             }
-            SequentialMessage::Dropped(run) => self.pages.regions.hold(*run),
+            SequentialMessage::InvalidateAck(range) => self.pages.regions.contains(*range),
         }
     }
 
-    fn access(&mut self, page: PageNumber, wants: Access) -> Result<bool, Error> {
+    fn access(&mut self, page: PageNumber, access: Access) -> Result<bool, Error> {
         let entry = self.pages.regions.get(page).ok_or(Error::NoRegion(page))?;
-        if entry.state.access() < wants {
+        if entry.state.access() < access {
             match entry.state {
-                _ if entry.asked != Access::None => {}
-                State::Untouched => self.begin(page, wants),
-                State::Shared => self.claim(page),
-                State::Void | State::Copy => self.ask(page, wants),
-                State::Loading | State::Sole => {}
+                _ if entry.requested != Access::None => {}
+                State::Untouched => self.initialize(page, access),
+                State::Shared => self.upgrade(page),
+                State::Invalid | State::Copy => self.request_page(page, access),
+                State::Loading | State::Exclusive => {}
             }
-            if wants == Access::Write && self.pages.entry(page).asked == wants {
-                self.claim_ahead(page);
+            if access == Access::Write && self.pages.entry(page).requested == access {
+                self.prefetch_for_write(page);
             }
         }
-        let (now, hold) = (self.context.now, self.pages.settings.hold);
+        let (now, hold) = (self.context.now, self.pages.settings.page_hold_time);
         let entry = self.pages.entry(page);
-        let is_ready = entry.state.access() >= wants;
+        let is_ready = entry.state.access() >= access;
         if is_ready {
-            let until = now + Span(hold.0 / USE_PART);
-            entry.kept_until = until;
-            if !self.pages.demands.is_empty() {
+            let until = now + Span(hold.0 / USE_TIME_DIVISOR);
+            entry.retain_until = until;
+            if !self.pages.deferred.is_empty() {
                 // It is awake, so others wait no longer than that.
-                self.pages.due = self.pages.due.min(until);
+                self.pages.next_check = self.pages.next_check.min(until);
             }
         } else if !std::mem::replace(&mut entry.is_awaited, true) {
             self.pages.awaited += 1;
-            self.context.turn.waits(now);
-            if self.pages.taken.contains(&page) {
-                let worked = now.since(self.pages.last_came);
-                self.context.turn.wants_back(Prize::Page(page), worked);
+            self.context.hold_window.on_wait(now);
+            if self.pages.lost_pages.contains(&page) {
+                let worked = now.since(self.pages.last_arrival);
+                self.context
+                    .hold_window
+                    .on_contention(Resource::Page(page), worked);
             }
         }
         Ok(is_ready)
     }
 
-    fn take(&mut self, from: Rank, message: SequentialMessage) -> Result<(), Error> {
+    fn handle(&mut self, from: Rank, message: SequentialMessage) -> Result<(), Error> {
         match message {
-            SequentialMessage::Want(want) => self.demand(Demand::Want(want)),
-            SequentialMessage::Copies(pages) => self.take_copies(from, &pages)?,
-            SequentialMessage::Renewed(pages) => self.take_renewed(from, &pages)?,
-            SequentialMessage::Grant(grant) => self.take_grant(from, &grant)?,
-            SequentialMessage::Drop { run, heir } => {
+            SequentialMessage::Request(request) => self.serve(RemoteRequest::Fetch(request)),
+            SequentialMessage::ReadCopies(pages) => self.on_copies(from, &pages)?,
+            SequentialMessage::Push(pages) => self.on_pushed_copies(from, &pages)?,
+            SequentialMessage::Grant(grant) => self.on_grant(from, &grant)?,
+            SequentialMessage::Invalidate { range, new_owner } => {
                 let is_copy = |page| self.pages.entry(page).state == State::Copy;
-                if !run.pages().all(is_copy) {
+                if !range.pages().all(is_copy) {
                     return Err(Error::Violation(
                         from,
                         "the end of a copy that was not sent",
                     ));
                 }
-                self.demand(Demand::Drop { run, heir });
+                self.serve(RemoteRequest::Invalidate { range, new_owner });
             }
-            SequentialMessage::Dropped(run) => self.take_confirmation(from, run)?,
+            SequentialMessage::InvalidateAck(range) => self.on_invalidation_ack(from, range)?,
         }
-        self.meet_demands();
+        self.retry_deferred();
         Ok(())
     }
 
-    fn loaded(&mut self, pages: &Pages) -> Result<(), Error> {
+    fn on_pages_loaded(&mut self, pages: &Pages) -> Result<(), Error> {
         let is_loading = |page: &PageNumber| {
             let entry = self.pages.regions.get(*page);
             entry.is_some_and(|entry| entry.state == State::Loading)
         };
-        let came: Vec<PageNumber> = pages.run.pages().filter(is_loading).collect();
-        for run in PageRun::compact(came) {
-            self.pages.set_all(run.pages(), State::Shared);
-            for page in run.pages() {
+        let arrived: Vec<PageNumber> = pages.range.pages().filter(is_loading).collect();
+        for range in PageRange::coalesce(arrived) {
+            self.pages.set_all(range.pages(), State::Shared);
+            for page in range.pages() {
                 self.pages.wake(page, self.context.now);
             }
             self.context
                 .view
-                .bring(run, pages.bytes_of(run), Access::Read);
+                .install(range, pages.bytes_of(range), Access::Read);
         }
-        self.meet_demands();
+        self.retry_deferred();
         Ok(())
     }
 
-    fn rests(&mut self) -> bool {
-        self.pages.trail.end();
-        self.pages.store_trail.end();
-        self.pages.migration.end();
-        self.pages.clusters.end();
-        self.pages.taken.clear();
-        self.context.turn.forget_fights();
-        self.meet_demands();
-        let rests = self.pages.asked == 0 && self.is_confirmed();
-        if rests {
-            self.renew_copies();
+    fn quiesce(&mut self) -> bool {
+        self.pages.read_predictor.end_sequence();
+        self.pages.write_predictor.end_sequence();
+        self.pages.migratory.reset();
+        self.pages.spatial.reset();
+        self.pages.lost_pages.clear();
+        self.context.hold_window.reset_contention();
+        self.retry_deferred();
+        let is_quiescent = self.pages.in_flight == 0 && self.all_invalidations_acked();
+        if is_quiescent {
+            self.push_copies();
         }
-        rests
+        is_quiescent
     }
 
-    fn cut(&mut self, changed: Option<&PageSet>) -> PageSet {
+    fn begin_checkpoint(&mut self, dirty: Option<&PageSet>) -> PageSet {
         let pages = &mut *self.pages;
-        let part = pages.regions.part(changed, |entry| entry.state.is_here());
-        let is_sole = |page: &PageNumber| pages.entry(*page).state == State::Sole;
-        let sole: Vec<PageNumber> = part.iter().filter(is_sole).collect();
-        pages.set_all(sole.iter().copied(), State::Shared);
-        let is_closed = |entry: Entry| entry.state.access() == Access::Read;
-        for run in pages.regions.with_gaps(sole, is_closed) {
-            self.context.view.set_access(run, Access::Read);
+        let shard = pages
+            .regions
+            .checkpoint_shard(dirty, |entry| entry.state.is_resident());
+        let is_exclusive = |page: &PageNumber| pages.entry(*page).state == State::Exclusive;
+        let exclusive: Vec<PageNumber> = shard.iter().filter(is_exclusive).collect();
+        pages.set_all(exclusive.iter().copied(), State::Shared);
+        let is_read_only = |entry: Entry| entry.state.access() == Access::Read;
+        for range in pages.regions.coalesce(exclusive, is_read_only) {
+            self.context.view.set_access(range, Access::Read);
         }
-        part
+        shard
     }
 
-    fn lacks_pages(&self) -> bool {
+    fn has_unloaded_pages(&self) -> bool {
         let mut states = self.pages.regions.entries().map(|(_, entry)| entry.state);
-        states.any(|state| state.is_owned() && !state.is_here())
+        states.any(|state| state.is_owned() && !state.is_resident())
     }
 }
 
 impl<V: View> Sequential<'_, V> {
     /// Copies have come that were asked for. Some may be here, for they came anew as well.
-    fn take_copies(&mut self, from: Rank, pages: &Pages) -> Result<(), Error> {
-        self.see_stores();
-        let mut lacking = Vec::new();
-        for page in pages.run.pages() {
+    fn on_copies(&mut self, from: Rank, pages: &Pages) -> Result<(), Error> {
+        self.apply_invalidations();
+        let mut missing = Vec::new();
+        for page in pages.range.pages() {
             let entry = self.pages.entry(page);
-            match (entry.state, entry.asked) {
-                (State::Void, Access::Read) => lacking.push(page),
+            match (entry.state, entry.requested) {
+                (State::Invalid, Access::Read) => missing.push(page),
                 (State::Copy, Access::Read) => {}
                 _ => {
-                    let what = "a copy that nobody asked for";
-                    return Err(Error::Violation(from, what));
+                    let reason = "a copy that nobody asked for";
+                    return Err(Error::Violation(from, reason));
                 }
             }
             (entry.state, entry.owner) = (State::Copy, from);
-            self.pages.arrived(page, self.context.now);
+            self.pages.complete_request(page, self.context.now);
         }
-        for run in PageRun::compact(lacking) {
-            self.bring_copies(run, pages);
+        for range in PageRange::coalesce(missing) {
+            self.install_copies(range, pages);
         }
         Ok(())
     }
 
     /// Copies have come anew, unasked. Whoever has asked for them meanwhile is answered all the same.
-    fn take_renewed(&mut self, from: Rank, pages: &Pages) -> Result<(), Error> {
-        self.see_stores();
-        for page in pages.run.pages() {
+    fn on_pushed_copies(&mut self, from: Rank, pages: &Pages) -> Result<(), Error> {
+        self.apply_invalidations();
+        for page in pages.range.pages() {
             let entry = self.pages.entry(page);
-            if entry.state != State::Void {
+            if entry.state != State::Invalid {
                 return Err(Error::Violation(from, "a copy anew of a page that is here"));
             }
             entry.state = State::Copy;
-            if entry.asked == Access::None {
+            if entry.requested == Access::None {
                 entry.owner = from;
             }
             self.pages.wake(page, self.context.now);
         }
-        self.bring_copies(pages.run, pages);
+        self.install_copies(pages.range, pages);
         Ok(())
     }
 
-    fn bring_copies(&mut self, run: PageRun, pages: &Pages) {
-        self.pages.fetched.add(run.count);
+    fn install_copies(&mut self, range: PageRange, pages: &Pages) {
+        self.pages.fetched.add(range.count);
         self.context
             .view
-            .bring(run, pages.bytes_of(run), Access::Read);
+            .install(range, pages.bytes_of(range), Access::Read);
     }
 
     /// Pages have come to be owned here.
-    fn take_grant(&mut self, from: Rank, grant: &Grant) -> Result<(), Error> {
-        self.see_stores();
+    fn on_grant(&mut self, from: Rank, grant: &Grant) -> Result<(), Error> {
+        self.apply_invalidations();
         let Grant {
             pages,
             content,
-            copies,
+            copyset,
         } = grant;
-        let here = self.context.rank;
-        for page in pages.run.pages() {
+        let own_rank = self.context.rank;
+        for page in pages.range.pages() {
             let entry = self.pages.entry(page);
-            let is_due = match content {
-                Content::Untouched => entry.state == State::Void && entry.asked != Access::None,
-                Content::Kept => (entry.state, entry.asked) == (State::Copy, Access::Write),
-                Content::Sent => (entry.state, entry.asked) == (State::Void, Access::Write),
+            let is_expected = match content {
+                GrantContent::Untouched => {
+                    entry.state == State::Invalid && entry.requested != Access::None
+                }
+                GrantContent::Cached => {
+                    (entry.state, entry.requested) == (State::Copy, Access::Write)
+                }
+                GrantContent::Attached => {
+                    (entry.state, entry.requested) == (State::Invalid, Access::Write)
+                }
             };
-            if !is_due {
+            if !is_expected {
                 return Err(Error::Violation(from, "a page that nobody asked for"));
             }
-            entry.owner = here;
-            if *content == Content::Untouched {
+            entry.owner = own_rank;
+            if *content == GrantContent::Untouched {
                 entry.state = State::Untouched;
-                self.pages.claims.remove(&page);
-                self.pages.arrived(page, self.context.now);
+                self.pages.pending_writes.remove(&page);
+                self.pages.complete_request(page, self.context.now);
             } else {
                 entry.state = State::Shared;
-                self.pages.claims.entry(page).or_default().copies = Some(copies.clone());
+                self.pages.pending_writes.entry(page).or_default().copyset = Some(copyset.clone());
             }
         }
-        if *content == Content::Sent {
-            self.pages.fetched.add(pages.run.count);
-            let access = match copies.is_empty() {
+        if *content == GrantContent::Attached {
+            self.pages.fetched.add(pages.range.count);
+            let access = match copyset.is_empty() {
                 true => Access::Write,
                 false => Access::Read,
             };
-            self.context.view.bring(pages.run, &pages.bytes, access);
+            self.context.view.install(pages.range, &pages.bytes, access);
         }
-        self.store_if_alone(pages.run);
+        self.complete_writes(pages.range);
         Ok(())
     }
 
     /// Somebody has no copies any more.
-    fn take_confirmation(&mut self, from: Rank, run: PageRun) -> Result<(), Error> {
-        for page in run.pages() {
-            match self.pages.claims.get_mut(&page) {
-                Some(claim) => claim.gone.insert(from),
-                None if self.pages.unconfirmed > 0 => self.pages.unconfirmed -= 1,
+    fn on_invalidation_ack(&mut self, from: Rank, range: PageRange) -> Result<(), Error> {
+        for page in range.pages() {
+            match self.pages.pending_writes.get_mut(&page) {
+                Some(pending) => pending.acked.insert(from),
+                None if self.pages.unacked_invalidations > 0 => {
+                    self.pages.unacked_invalidations -= 1
+                }
                 None => {
-                    let what = "the end of a copy that nobody waits for";
-                    return Err(Error::Violation(from, what));
+                    let reason = "the end of a copy that nobody waits for";
+                    return Err(Error::Violation(from, reason));
                 }
             }
         }
-        self.store_if_alone(run);
+        self.complete_writes(range);
         Ok(())
     }
 
     /// Opens those pages of a run to stores that were claimed, and of which all copies are gone, or
     /// [linger](lingering).
-    fn store_if_alone(&mut self, run: PageRun) {
-        let is_early = self.pages.may_linger(run.first);
-        let (mut alone, mut unconfirmed) = (Vec::new(), 0);
-        for page in run.pages() {
-            let claim = self.pages.claims.get(&page);
-            let left = |claim: &Claim| Some(claim.copies.as_ref()?.len_without(&claim.gone));
-            let Some(copies) = claim.and_then(left) else {
+    fn complete_writes(&mut self, range: PageRange) {
+        let is_tso = self.pages.is_tso(range.first);
+        let (mut ready, mut unacked) = (Vec::new(), 0);
+        for page in range.pages() {
+            let pending = self.pages.pending_writes.get(&page);
+            let count_unacked = |pending: &PendingWrite| {
+                Some(pending.copyset.as_ref()?.difference_len(&pending.acked))
+            };
+            let Some(remaining) = pending.and_then(count_unacked) else {
                 continue;
             };
-            if copies == 0 || is_early || canary::strikes(Canary::StoreEarly) {
-                alone.push(page);
-                unconfirmed += copies;
+            if remaining == 0 || is_tso || mutant::triggers(Mutant::StoreEarly) {
+                ready.push(page);
+                unacked += remaining;
             }
         }
-        if is_early {
-            self.pages.unconfirmed += unconfirmed;
+        if is_tso {
+            self.pages.unacked_invalidations += unacked;
         }
-        for page in &alone {
-            self.pages.claims.remove(page);
-            self.pages.arrived(*page, self.context.now);
+        for page in &ready {
+            self.pages.pending_writes.remove(page);
+            self.pages.complete_request(*page, self.context.now);
         }
-        self.open(alone);
+        self.make_writable(ready);
     }
 
     /// Lets the program store to pages that are owned here, and of which nobody has a copy.
-    fn open(&mut self, pages: Vec<PageNumber>) {
-        let Context { cuts, view, .. } = &mut *self.context;
-        cuts.about_to_change(&pages, view);
-        self.pages.set_all(pages.iter().copied(), State::Sole);
-        view.set_each(pages, Access::Write);
+    fn make_writable(&mut self, pages: Vec<PageNumber>) {
+        let Context {
+            checkpoint, view, ..
+        } = &mut *self.context;
+        checkpoint.before_write(&pages, view);
+        self.pages.set_all(pages.iter().copied(), State::Exclusive);
+        view.set_access_each(pages, Access::Write);
     }
 }

@@ -19,7 +19,7 @@ use crate::Time;
 pub(super) enum State {
     /// Nothing is here.
     #[default]
-    Void,
+    Invalid,
     /// A copy; the program may load.
     Copy,
     /// This station owns it, nobody has touched it, and memory has nothing of it yet.
@@ -29,26 +29,26 @@ pub(super) enum State {
     /// This station owns it, others may have copies, and the program may load.
     Shared,
     /// This station owns it, nobody has a copy, and the program may store.
-    Sole,
+    Exclusive,
 }
 
 impl State {
     /// What the program may do.
     pub(super) fn access(self) -> Access {
         match self {
-            Self::Void | Self::Untouched | Self::Loading => Access::None,
+            Self::Invalid | Self::Untouched | Self::Loading => Access::None,
             Self::Copy | Self::Shared => Access::Read,
-            Self::Sole => Access::Write,
+            Self::Exclusive => Access::Write,
         }
     }
 
     /// Whether this station owns it, and memory has it.
-    pub(super) fn is_here(self) -> bool {
-        matches!(self, Self::Shared | Self::Sole)
+    pub(super) fn is_resident(self) -> bool {
+        matches!(self, Self::Shared | Self::Exclusive)
     }
 
     pub(super) fn is_owned(self) -> bool {
-        !matches!(self, Self::Void | Self::Copy)
+        !matches!(self, Self::Invalid | Self::Copy)
     }
 }
 
@@ -57,33 +57,33 @@ impl State {
 pub(super) struct Entry {
     pub(super) state: State,
     /// What this station has asked others for, and waits for.
-    pub(super) asked: Access,
+    pub(super) requested: Access,
     /// A worker waits for it.
     pub(super) is_awaited: bool,
     /// This station has owned and used it.
-    pub(super) was_here: bool,
+    pub(super) was_owned: bool,
     /// How often it was lost in a row while a worker here waited for anything.
     pub(super) losses: u8,
     /// Who owns it, or knows better who does.
     pub(super) owner: Rank,
     /// The program shall have it until then.
-    pub(super) kept_until: Time,
+    pub(super) retain_until: Time,
 }
 
 impl Entry {
     /// Of a page of a new region.
-    pub(super) fn fresh(owner: Rank, here: Rank) -> Self {
+    pub(super) fn new(owner: Rank, own_rank: Rank) -> Self {
         Self {
-            state: match owner == here {
+            state: match owner == own_rank {
                 true => State::Untouched,
-                false => State::Void,
+                false => State::Invalid,
             },
-            asked: Access::None,
+            requested: Access::None,
             is_awaited: false,
-            was_here: false,
+            was_owned: false,
             losses: 0,
             owner,
-            kept_until: Time(0),
+            retain_until: Time(0),
         }
     }
 }

@@ -6,94 +6,100 @@
 //! needs to confirm: whoever has been released has dropped his before his workers go on, and whoever
 //! fetches the page again says in which interval.
 
-use plurix_wire::canary::{self, Canary};
-use plurix_wire::message::peer::{Home, Written};
+use plurix_wire::message::peer::{Home, WriteNotice};
+use plurix_wire::mutant::{self, Mutant};
 
 use super::state::{Entry, State};
 use super::{Access, Error, View, Weak};
 use crate::team::COORDINATOR;
 
 impl<V: View> Weak<'_, V> {
-    pub(super) fn hear_what_was_written(&mut self, written: &[Written]) {
-        let mut dropped = Vec::new();
-        let mut sole_writer = std::mem::take(&mut self.pages.published.sole_writer);
-        for Written { run, sole } in written {
-            let by_me = *sole == Some(self.context.rank);
-            if !by_me {
-                self.pages.regions.tell(*run);
+    pub(super) fn apply_barrier_notices(&mut self, written: &[WriteNotice]) {
+        let mut invalidated = Vec::new();
+        let mut sole_writer = std::mem::take(&mut self.pages.flush.sole_writer);
+        for WriteNotice {
+            range,
+            sole_writer: sole,
+        } in written
+        {
+            let is_own_write = *sole == Some(self.context.rank);
+            if !is_own_write {
+                self.pages.regions.count_invalidations(*range);
             }
-            for page in run.pages() {
+            for page in range.pages() {
                 sole_writer.remove(&page);
                 let Some(entry) = self.pages.regions.get_mut(page) else {
                     continue;
                 };
                 match entry.state {
                     state if state.is_home() => {
-                        let other = sole.filter(|_| !by_me);
-                        let is_copied = self.pages.copies.keep_only(page, other);
+                        let other = sole.filter(|_| !is_own_write);
+                        let is_copied = self.pages.copysets.retain_only(page, other);
                         if entry.state == State::Written && !is_copied {
-                            entry.state = State::Open;
+                            entry.state = State::Exclusive;
                         }
                     }
-                    State::Clean if by_me => {
+                    State::Clean if is_own_write => {
                         sole_writer.insert(page);
                     }
                     State::Clean => {
-                        entry.state = State::Void;
-                        dropped.push(page);
+                        entry.state = State::Invalid;
+                        invalidated.push(page);
                     }
                     _ => {}
                 }
             }
         }
-        self.pages.published.sole_writer = sole_writer;
+        self.pages.flush.sole_writer = sole_writer;
         let next = self.context.interval.next();
-        for page in &dropped {
-            self.pages.pushes.note_gone(*page, next);
+        for page in &invalidated {
+            self.pages.pushes.on_invalidated(*page, next);
         }
-        let is_void = |entry: Entry| entry.state == State::Void;
-        for run in self.pages.regions.with_gaps(dropped, is_void) {
-            self.context.view.set_access(run, Access::None);
+        let is_invalid = |entry: Entry| entry.state == State::Invalid;
+        for range in self.pages.regions.coalesce(invalidated, is_invalid) {
+            self.context.view.set_access(range, Access::None);
         }
     }
 
     /// Pages move to their sole writers.
-    pub(super) fn move_homes(&mut self, moved: &[Home]) -> Result<(), Error> {
-        let mut dropped = Vec::new();
+    pub(super) fn migrate_homes(&mut self, moved: &[Home]) -> Result<(), Error> {
+        let mut invalidated = Vec::new();
         for home in moved {
-            for page in home.run.pages() {
+            for page in home.range.pages() {
                 let Some(entry) = self.pages.regions.get_mut(page) else {
                     return Err(Error::Violation(COORDINATOR, "a move of no weak page"));
                 };
-                if canary::strikes(Canary::StaleHome) {
+                if mutant::triggers(Mutant::StaleHome) {
                     continue;
                 }
                 entry.set_home(home.rank);
                 self.pages.pushes.forget(page);
-                let is_mine = home.rank == self.context.rank;
+                let is_new_home = home.rank == self.context.rank;
                 match entry.state {
-                    State::Clean if is_mine => {
+                    State::Clean if is_new_home => {
                         entry.state = State::Shared;
                         // Whoever had it tells nothing of it any more.
-                        if !canary::strikes(Canary::ForgetMoved) {
-                            self.context.cuts.changes(page);
+                        if !mutant::triggers(Mutant::ForgetMigrated) {
+                            self.context.checkpoint.mark_dirty(page);
                         }
                     }
-                    state if is_mine != state.is_home() => {
+                    state if is_new_home != state.is_home() => {
                         // Neither can be: it goes to who has the only copy, from who had it before.
-                        if is_mine {
+                        if is_new_home {
                             return Err(Error::Violation(COORDINATOR, "a move to no copy"));
                         }
-                        entry.state = State::Void;
-                        self.pages.copies.take(page);
-                        self.context.cuts.moves_away(page, &self.context.view);
-                        dropped.push(page);
+                        entry.state = State::Invalid;
+                        self.pages.copysets.take(page);
+                        self.context
+                            .checkpoint
+                            .on_page_migrated(page, &self.context.view);
+                        invalidated.push(page);
                     }
                     _ => {}
                 }
             }
         }
-        self.context.view.set_each(dropped, Access::None);
+        self.context.view.set_access_each(invalidated, Access::None);
         Ok(())
     }
 }

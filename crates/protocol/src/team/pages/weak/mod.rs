@@ -25,34 +25,34 @@
 //! 4. The grant of a lock names each page that was written under it, or before that by whoever held it, since
 //!    the receiver was last told.
 
-mod access;
 mod barrier;
-mod checks;
-mod notices;
-mod publish;
-mod pushes;
+mod fault;
+mod push;
 mod serve;
 mod state;
+mod twin_diff;
+mod validate;
+mod write_notices;
 
 use std::collections::VecDeque;
 
-use plurix_wire::message::PageRun;
+use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{
     FromCoordinator, Pages, ToCoordinator, ToPeer, WeakArrival, WeakMessage, WeakRelease,
 };
 use plurix_wire::{PageNumber, Rank};
 
 use super::super::{Context, Error};
-use super::copies::Copies;
-use super::streams::Streams;
-use super::tally::Tally;
-use super::trails::Trail;
+use super::copyset::Copysets;
+use super::prefetch_markov::MarkovPrefetcher;
+use super::prefetch_sequential::SequentialPrefetcher;
+use super::stat_counter::StatCounter;
 use super::{Access, PageProtocol, Region, ReleaseProtocol, Settings, Sharing, View};
 use crate::page_set::PageSet;
-pub(in crate::team) use notices::Notices;
-use publish::{Kept, Published};
-use pushes::Pushes;
+use push::Pushes;
 use state::{Entry, State, WeakRegions};
+use twin_diff::{FlushState, HomeAccess};
+pub(in crate::team) use write_notices::WriteNotices;
 
 /// The protocol of weak pages at work.
 pub(in crate::team) struct Weak<'a, V> {
@@ -65,23 +65,23 @@ pub(in crate::team) struct Weak<'a, V> {
 pub(in crate::team) struct WeakPages {
     settings: Settings,
     regions: WeakRegions,
-    copies: Copies,
+    copysets: Copysets,
     /// Ways through misses that are no walks.
-    trail: Trail,
+    predictor: MarkovPrefetcher,
     /// Walks that miss pages,
-    misses: Streams,
+    read_streams: SequentialPrefetcher,
     /// and those that store.
-    stores: Streams,
-    published: Published,
+    write_streams: SequentialPrefetcher,
+    flush: FlushState,
     pushes: Pushes,
     /// Pages whose homes or bytes have been asked for.
-    asked: u64,
+    in_flight: u64,
     /// What is asked for ahead of need, as soon as there is room for it under way.
-    wished: VecDeque<PageRun>,
+    prefetch_queue: VecDeque<PageRange>,
     /// Fetches of pages that are not known to be kept here, or have yet to come from the recovery line.
-    waiting: Vec<(Rank, PageRun)>,
+    deferred_fetches: Vec<(Rank, PageRange)>,
     /// Pages that have come from others so far.
-    pub(super) fetched: Tally,
+    pub(super) fetched: StatCounter,
 }
 
 impl WeakPages {
@@ -89,7 +89,7 @@ impl WeakPages {
         Self {
             settings,
             regions: WeakRegions::new(rank, size),
-            published: Published::new(size),
+            flush: FlushState::new(size),
             ..Self::default()
         }
     }
@@ -99,29 +99,30 @@ impl WeakPages {
     }
 
     /// Whether more is asked for as soon as something has come.
-    pub(in crate::team) fn is_wishing(&self) -> bool {
-        !self.wished.is_empty()
+    pub(in crate::team) fn has_queued_prefetches(&self) -> bool {
+        !self.prefetch_queue.is_empty()
     }
 
     /// Of how many pages of each region the station was told.
-    pub(super) fn told(&self) -> impl Iterator<Item = (PageRun, u64)> {
-        self.regions.told()
+    pub(super) fn invalidation_counts(&self) -> impl Iterator<Item = (PageRange, u64)> {
+        self.regions.invalidation_counts()
     }
 
-    pub(super) fn is_apart_from(&self, region: &Region) -> bool {
-        self.regions.is_apart(region)
+    pub(super) fn is_disjoint(&self, region: &Region) -> bool {
+        self.regions.is_disjoint(region)
     }
 
     pub(super) fn add_region(&mut self, region: Region) {
-        let here = self.regions.rank;
-        self.regions.add(region, |home, _| Entry::fresh(home, here));
+        let own_rank = self.regions.rank;
+        self.regions
+            .add(region, |home, _| Entry::new(home, own_rank));
     }
 
     pub(super) fn sharing(&self, page: PageNumber) -> Option<Sharing> {
         let entry = self.regions.get(page)?;
         entry.state.is_home().then(|| Sharing {
-            is_unseen: entry.state == State::Open,
-            copies: self.copies.of(page),
+            is_exclusive: entry.state == State::Exclusive,
+            copyset: self.copysets.get(page),
         })
     }
 
@@ -135,109 +136,127 @@ impl WeakPages {
 impl<V: View> PageProtocol for Weak<'_, V> {
     type Message = WeakMessage;
 
-    fn is_sound(&self, message: &ToPeer) -> bool {
+    fn is_valid(&self, message: &ToPeer) -> bool {
         match message {
             ToPeer::Weak(message) => match message {
-                WeakMessage::Claim { run, .. } | WeakMessage::Fetch { run, .. } => {
-                    self.pages.regions.hold(*run)
+                WeakMessage::Claim { range, .. } | WeakMessage::Fetch { range, .. } => {
+                    self.pages.regions.contains(*range)
                 }
-                WeakMessage::Claimed(homes) => self.pages.are_homes(homes),
-                WeakMessage::Pages { pages, .. } => self.pages.regions.hold(pages.run),
-                WeakMessage::Changes(_) | WeakMessage::Applied(_) => true,
+                WeakMessage::Claimed(homes) => self.pages.are_valid_homes(homes),
+                WeakMessage::Pages { pages, .. } => self.pages.regions.contains(pages.range),
+                WeakMessage::Diffs(_) | WeakMessage::DiffAck(_) => true,
             },
             ToPeer::ToCoordinator(ToCoordinator::Arrive(arrive)) => {
-                self.pages.is_arrival(&arrive.weak)
+                self.pages.is_valid_arrival(&arrive.weak)
             }
             ToPeer::FromCoordinator(FromCoordinator::Release(release)) => {
-                self.pages.is_release(&release.weak)
+                self.pages.is_valid_release(&release.weak)
             }
             ToPeer::ToCoordinator(
-                ToCoordinator::HandBack { written, .. } | ToCoordinator::Raise { written, .. },
+                ToCoordinator::ReturnLocks {
+                    write_notices: written,
+                    ..
+                }
+                | ToCoordinator::SetFlag {
+                    write_notices: written,
+                    ..
+                },
             )
             | ToPeer::FromCoordinator(
-                FromCoordinator::Grant { written, .. } | FromCoordinator::Raised { written, .. },
-            ) => self.pages.are_pages(written),
+                FromCoordinator::Grant {
+                    write_notices: written,
+                    ..
+                }
+                | FromCoordinator::FlagSet {
+                    write_notices: written,
+                    ..
+                },
+            ) => self.pages.are_valid_ranges(written),
             ToPeer::ToCoordinator(_) | ToPeer::FromCoordinator(_) => true,
             ToPeer::Sequential(_)
-            | ToPeer::Apart(_)
+            | ToPeer::Snoop(_)
             | ToPeer::Leave
-            | ToPeer::GiveUp
+            | ToPeer::Abort
             | ToPeer::Heartbeat => true,
         }
     }
 
-    fn access(&mut self, page: PageNumber, wants: Access) -> Result<bool, Error> {
+    fn access(&mut self, page: PageNumber, access: Access) -> Result<bool, Error> {
         let entry = self.pages.regions.get(page).ok_or(Error::NoRegion(page))?;
         match entry.state {
-            State::Void => {
-                self.ask_unit(page);
+            State::Invalid => {
+                self.request_block(page);
                 // What this station manages itself, it has claimed by now.
-                match self.pages.regions.is(page, State::Blank) {
-                    true => self.access(page, wants),
+                match self.pages.regions.has_state(page, State::Untouched) {
+                    true => self.access(page, access),
                     false => Ok(false),
                 }
             }
-            State::Asked | State::Invalidated | State::Loading => Ok(false),
-            State::Blank => {
-                self.begin(page);
-                self.access(page, wants)
+            State::Requested | State::RequestedStale | State::Loading => Ok(false),
+            State::Untouched => {
+                self.initialize(page);
+                self.access(page, access)
             }
-            State::Clean | State::Shared if wants == Access::Write => {
-                self.open(page, entry.state);
+            State::Clean | State::Shared if access == Access::Write => {
+                self.make_writable(page, entry.state);
                 Ok(true)
             }
-            State::Clean | State::Dirty | State::Open | State::Shared | State::Written => Ok(true),
-        }
-    }
-
-    fn take(&mut self, from: Rank, message: WeakMessage) -> Result<(), Error> {
-        match message {
-            WeakMessage::Claim { run, .. } => self.claim(from, run),
-            WeakMessage::Claimed(homes) => self.claimed(from, &homes),
-            WeakMessage::Fetch {
-                run, subscription, ..
-            } => {
-                self.pages.pushes.note_asked(from, run, subscription);
-                self.fetch(from, run)
+            State::Clean | State::Dirty | State::Exclusive | State::Shared | State::Written => {
+                Ok(true)
             }
-            WeakMessage::Pages { pages, .. } => self.take_pages(from, &pages),
-            WeakMessage::Changes(changes) => self.changes(from, &changes),
-            WeakMessage::Applied(count) => self.pages.published.note_applied(from, count),
         }
     }
 
-    fn loaded(&mut self, pages: &Pages) -> Result<(), Error> {
-        let is_loading = |page: &PageNumber| self.pages.regions.is(*page, State::Loading);
-        let came: Vec<PageNumber> = pages.run.pages().filter(is_loading).collect();
-        self.bring(came, pages, State::Shared);
-        self.serve_waiting()
+    fn handle(&mut self, from: Rank, message: WeakMessage) -> Result<(), Error> {
+        match message {
+            WeakMessage::Claim { range, .. } => self.on_claim(from, range),
+            WeakMessage::Claimed(homes) => self.on_homes_assigned(from, &homes),
+            WeakMessage::Fetch {
+                range,
+                subscription,
+                ..
+            } => {
+                self.pages.pushes.on_remote_fetch(from, range, subscription);
+                self.on_fetch(from, range)
+            }
+            WeakMessage::Pages { pages, .. } => self.on_pages(from, &pages),
+            WeakMessage::Diffs(diffs) => self.on_diffs(from, &diffs),
+            WeakMessage::DiffAck(count) => self.pages.flush.on_diffs_acked(from, count),
+        }
     }
 
-    fn rests(&mut self) -> bool {
-        self.pages.wished.clear();
-        self.pages.trail.end();
-        self.pages.asked == 0
+    fn on_pages_loaded(&mut self, pages: &Pages) -> Result<(), Error> {
+        let is_loading = |page: &PageNumber| self.pages.regions.has_state(*page, State::Loading);
+        let arrived: Vec<PageNumber> = pages.range.pages().filter(is_loading).collect();
+        self.install(arrived, pages, State::Shared);
+        self.serve_deferred()
     }
 
-    fn cut(&mut self, changed: Option<&PageSet>) -> PageSet {
+    fn quiesce(&mut self) -> bool {
+        self.pages.prefetch_queue.clear();
+        self.pages.predictor.end_sequence();
+        self.pages.in_flight == 0
+    }
+
+    fn begin_checkpoint(&mut self, dirty: Option<&PageSet>) -> PageSet {
         let regions = &mut self.pages.regions;
-        let part = regions.part(changed, |entry| entry.state.is_here());
-        let is_open = |page: &PageNumber| regions.is(*page, State::Open);
-        let open: Vec<PageNumber> = part.iter().filter(is_open).collect();
-        regions.set_all(open.iter().copied(), State::Shared);
-        let is_closed = |entry: Entry| matches!(entry.state, State::Shared | State::Clean);
-        for run in regions.with_gaps(open, is_closed) {
-            self.context.view.set_access(run, Access::Read);
+        let shard = regions.checkpoint_shard(dirty, |entry| entry.state.is_resident());
+        let is_exclusive = |page: &PageNumber| regions.has_state(*page, State::Exclusive);
+        let exclusive: Vec<PageNumber> = shard.iter().filter(is_exclusive).collect();
+        regions.set_all(exclusive.iter().copied(), State::Shared);
+        let is_read_only = |entry: Entry| matches!(entry.state, State::Shared | State::Clean);
+        for range in regions.coalesce(exclusive, is_read_only) {
+            self.context.view.set_access(range, Access::Read);
         }
-        part
+        shard
     }
 
-    fn lacks_pages(&self) -> bool {
-        let is_lacking = |(page, entry): (PageNumber, Entry)| match entry.home() {
-            Some(_) => entry.state.is_home() && !entry.state.is_here(),
+    fn has_unloaded_pages(&self) -> bool {
+        let is_unloaded = |(page, entry): (PageNumber, Entry)| match entry.home() {
+            Some(_) => entry.state.is_home() && !entry.state.is_resident(),
             None => self.pages.regions.manager(page) == Some(self.pages.regions.rank),
         };
-        self.pages.regions.entries().any(is_lacking)
+        self.pages.regions.entries().any(is_unloaded)
     }
 }
 
@@ -246,46 +265,48 @@ impl<V: View> ReleaseProtocol for Weak<'_, V> {
     type Release = WeakRelease;
 
     fn release(&mut self) {
-        self.publish(Kept::Closed, |_| true);
+        self.flush(HomeAccess::ReadOnly, |_| true);
     }
 
     fn is_released(&self) -> bool {
-        self.pages.published.is_applied()
+        self.pages.flush.is_applied()
     }
 
-    fn take_written(&mut self) -> Vec<PageRun> {
-        PageRun::compact(self.pages.published.take_told())
+    fn take_write_notices(&mut self) -> Vec<PageRange> {
+        PageRange::coalesce(self.pages.flush.take_write_notices())
     }
 
-    fn acquire(&mut self, written: &[PageRun]) {
-        written.iter().for_each(|run| self.pages.regions.tell(*run));
-        self.drop_copies(written);
+    fn acquire(&mut self, written: &[PageRange]) {
+        written
+            .iter()
+            .for_each(|range| self.pages.regions.count_invalidations(*range));
+        self.invalidate(written);
     }
 
     fn arrive(&mut self) -> WeakArrival {
-        self.publish(Kept::Open, |_| true);
-        let written = self.pages.published.take_told();
-        let is_wanted = |page: &PageNumber| {
-            self.pages.regions.is(*page, State::Clean)
-                && self.pages.published.sole_writer.contains(page)
+        self.flush(HomeAccess::Writable, |_| true);
+        let written = self.pages.flush.take_write_notices();
+        let wants_home = |page: &PageNumber| {
+            self.pages.regions.has_state(*page, State::Clean)
+                && self.pages.flush.sole_writer.contains(page)
         };
         WeakArrival {
-            wanted: PageRun::compact(written.iter().copied().filter(is_wanted)),
-            written: PageRun::compact(written),
-            sent: self.pages.published.sent.clone(),
+            migration_requests: PageRange::coalesce(written.iter().copied().filter(wants_home)),
+            write_notices: PageRange::coalesce(written),
+            diffs_sent: self.pages.flush.sent.clone(),
         }
     }
 
-    fn may_pass(&self, release: &WeakRelease) -> bool {
-        self.pages.published.has_received(&release.expected)
+    fn can_pass(&self, release: &WeakRelease) -> bool {
+        self.pages.flush.has_received(&release.diffs_expected)
     }
 
     fn pass(&mut self, release: &WeakRelease) -> Result<(), Error> {
-        self.hear_what_was_written(&release.written);
-        self.move_homes(&release.moved)
+        self.apply_barrier_notices(&release.write_notices);
+        self.migrate_homes(&release.migrations)
     }
 
-    fn begin(&mut self, release: &WeakRelease) -> Result<(), Error> {
-        self.push(&release.written)
+    fn begin_interval(&mut self, release: &WeakRelease) -> Result<(), Error> {
+        self.push(&release.write_notices)
     }
 }

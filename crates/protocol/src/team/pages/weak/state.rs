@@ -21,21 +21,21 @@ use super::super::regions::Regions;
 pub(super) enum State {
     /// Nothing is here, and perhaps nobody knows where it is.
     #[default]
-    Void,
+    Invalid,
     /// Its home, or its bytes, have been asked for.
-    Asked,
-    /// As `Asked`; what arrives may be out of date already.
-    Invalidated,
+    Requested,
+    /// As `Requested`; what arrives may be out of date already.
+    RequestedStale,
     /// A copy; the program may load.
     Clean,
     /// A copy with a twin; the program may store.
     Dirty,
     /// This is its home, and memory has nothing of it yet.
-    Blank,
-    /// As `Blank`, and its bytes have been asked of the recovery line.
+    Untouched,
+    /// As `Untouched`, and its bytes have been asked of the recovery line.
     Loading,
     /// This is its home, nobody has a copy, and the program may store unseen.
-    Open,
+    Exclusive,
     /// This is its home, others may have copies, and the program may load.
     Shared,
     /// As `Shared`, and the program has stored since others were told.
@@ -46,13 +46,13 @@ impl State {
     pub(super) fn is_home(self) -> bool {
         matches!(
             self,
-            Self::Blank | Self::Loading | Self::Open | Self::Shared | Self::Written
+            Self::Untouched | Self::Loading | Self::Exclusive | Self::Shared | Self::Written
         )
     }
 
     /// Whether this is its home, and memory has it.
-    pub(super) fn is_here(self) -> bool {
-        matches!(self, Self::Open | Self::Shared | Self::Written)
+    pub(super) fn is_resident(self) -> bool {
+        matches!(self, Self::Exclusive | Self::Shared | Self::Written)
     }
 }
 
@@ -73,11 +73,11 @@ impl Entry {
         self.home = rank.0 + 1;
     }
 
-    /// Of a page of a new region, which is blank if its home is `here`.
-    pub(super) fn fresh(home: Option<Rank>, here: Rank) -> Self {
-        let state = match home == Some(here) {
-            true => State::Blank,
-            false => State::Void,
+    /// Of a page of a new region, which is blank if its home is `own_rank`.
+    pub(super) fn new(home: Option<Rank>, own_rank: Rank) -> Self {
+        let state = match home == Some(own_rank) {
+            true => State::Untouched,
+            false => State::Invalid,
         };
         let home = home.map_or(0, |rank| rank.0 + 1);
         Self { state, home }
@@ -89,7 +89,7 @@ pub(super) type WeakRegions = Regions<Entry>;
 
 impl WeakRegions {
     /// Whether a page is in this state.
-    pub(super) fn is(&self, page: PageNumber, state: State) -> bool {
+    pub(super) fn has_state(&self, page: PageNumber, state: State) -> bool {
         self.get(page).is_some_and(|entry| entry.state == state)
     }
 
@@ -105,15 +105,15 @@ impl WeakRegions {
 }
 
 /// The homes of pages, which ascend, in the fewest runs.
-pub(super) fn homes(pages: impl IntoIterator<Item = (PageNumber, Rank)>) -> Vec<Home> {
+pub(super) fn compact_homes(pages: impl IntoIterator<Item = (PageNumber, Rank)>) -> Vec<Home> {
     let mut homes: Vec<Home> = Vec::new();
     for (page, rank) in pages {
         match homes.last_mut() {
-            Some(home) if home.rank == rank && home.run.first.0 + home.run.count == page.0 => {
-                home.run.count += 1;
+            Some(home) if home.rank == rank && home.range.first.0 + home.range.count == page.0 => {
+                home.range.count += 1;
             }
             _ => homes.push(Home {
-                run: page.into(),
+                range: page.into(),
                 rank,
             }),
         }

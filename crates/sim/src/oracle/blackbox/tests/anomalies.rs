@@ -4,42 +4,42 @@
 //! isolation levels", SIGMOD 1995; Sovran et al., "Transactional storage for geo-replicated systems"
 //! (long fork), SOSP 2011.
 
-use super::super::{Outcome, Place, Transaction, Verdict, check};
-use super::{committed, ended};
+use super::super::{OrderEntry, Outcome, Transaction, Verdict, check};
+use super::{committed, with_outcome};
 
 const X: u64 = 0x10;
 const Y: u64 = 0x20;
 
-fn is_right(history: &[Transaction]) {
+fn assert_valid(history: &[Transaction]) {
     let verdict = check(history, 1000);
-    assert!(matches!(verdict, Ok(Verdict::Explained(_))), "{verdict:?}");
+    assert!(matches!(verdict, Ok(Verdict::Valid(_))), "{verdict:?}");
 }
 
-fn is_wrong(history: &[Transaction], because: &str) {
+fn assert_invalid(history: &[Transaction], expected: &str) {
     let violation = check(history, 1000).expect_err("no order explains it");
-    assert!(violation.what.contains(because), "{violation}");
+    assert!(violation.what.contains(expected), "{violation}");
 }
 
 #[test]
-fn nothing_happened() {
-    is_right(&[]);
-    is_right(&[committed(1, (1, 2), &[(X, 0)], &[])]);
+fn trivial_histories_are_valid() {
+    assert_valid(&[]);
+    assert_valid(&[committed(1, (1, 2), &[(X, 0)], &[])]);
 }
 
 #[test]
 fn lost_update() {
     let first = committed(1, (1, 9), &[(X, 0)], &[(X, 1)]);
-    is_wrong(
+    assert_invalid(
         &[first.clone(), committed(2, (1, 9), &[(X, 0)], &[(X, 2)])],
         "no order is possible",
     );
-    is_right(&[first, committed(2, (1, 9), &[(X, 1)], &[(X, 2)])]);
+    assert_valid(&[first, committed(2, (1, 9), &[(X, 1)], &[(X, 2)])]);
 }
 
 #[test]
 fn write_skew() {
     let both = [(X, 0), (Y, 0)];
-    is_wrong(
+    assert_invalid(
         &[
             committed(1, (1, 9), &both, &[(X, 1)]),
             committed(2, (1, 9), &both, &[(Y, 2)]),
@@ -51,69 +51,69 @@ fn write_skew() {
 #[test]
 fn dirty_read() {
     let writer = committed(1, (1, 9), &[], &[(X, 1), (X, 2)]);
-    is_wrong(
+    assert_invalid(
         &[writer.clone(), committed(2, (1, 9), &[(X, 1)], &[])],
         "overwrote before its end",
     );
-    is_right(&[writer, committed(2, (1, 9), &[(X, 2)], &[])]);
+    assert_valid(&[writer, committed(2, (1, 9), &[(X, 2)], &[])]);
 }
 
 #[test]
-fn read_of_the_aborted() {
-    let aborted = ended(
-        Outcome::NotHappened,
+fn aborted_read() {
+    let aborted = with_outcome(
+        Outcome::Aborted,
         committed(1, (1, 2), &[], &[(X, 1), (Y, 1)]),
     );
-    is_wrong(
+    assert_invalid(
         &[aborted.clone(), committed(2, (3, 4), &[(X, 1)], &[])],
         "did not happen",
     );
-    is_right(&[aborted, committed(2, (3, 4), &[(X, 0)], &[])]);
+    assert_valid(&[aborted, committed(2, (3, 4), &[(X, 0)], &[])]);
 }
 
 #[test]
-fn a_value_out_of_nothing() {
-    is_wrong(&[committed(1, (1, 2), &[(X, 7)], &[])], "nobody wrote");
+fn read_of_unwritten_value() {
+    assert_invalid(&[committed(1, (1, 2), &[(X, 7)], &[])], "nobody wrote");
 }
 
 #[test]
-fn a_value_written_twice_means_nothing() {
-    is_wrong(
+fn written_values_must_be_unique() {
+    assert_invalid(
         &[
             committed(1, (1, 2), &[], &[(X, 1)]),
             committed(2, (3, 4), &[], &[(X, 1)]),
         ],
         "must be unique",
     );
-    is_wrong(&[committed(1, (1, 2), &[], &[(X, 0)])], "wrote zero");
+    assert_invalid(&[committed(1, (1, 2), &[], &[(X, 0)])], "wrote zero");
 }
 
 #[test]
 fn fractured_read() {
     let writer = committed(1, (1, 9), &[], &[(X, 1), (Y, 1)]);
-    is_wrong(
+    assert_invalid(
         &[writer, committed(2, (1, 9), &[(X, 1), (Y, 0)], &[])],
         "no order is possible",
     );
 }
 
 #[test]
-fn two_values_of_one_register_in_one_transaction() {
+fn non_repeatable_read() {
     let writer = committed(1, (1, 9), &[], &[(X, 1)]);
-    is_wrong(
+    assert_invalid(
         &[writer, committed(2, (1, 9), &[(X, 0), (X, 1)], &[])],
         "no order is possible",
     );
 }
 
 #[test]
-fn an_aborted_transaction_sees_two_snapshots() {
+fn aborted_transaction_must_see_one_snapshot() {
     let torn = committed(2, (1, 9), &[(X, 1), (Y, 0)], &[(X, 3)]);
-    for outcome in [Outcome::NotHappened, Outcome::Unknown] {
-        is_wrong(
+    for outcome in [Outcome::Aborted, Outcome::Unknown] {
+        assert_invalid(
             &[
                 committed(1, (1, 9), &[], &[(X, 1), (Y, 1)]),
-                ended(outcome, torn.clone()),
+                with_outcome(outcome, torn.clone()),
             ],
             "no order is possible",
         );
@@ -121,37 +121,37 @@ fn an_aborted_transaction_sees_two_snapshots() {
 }
 
 #[test]
-fn stale_read_after_an_answer() {
+fn stale_read_after_acknowledgment() {
     let first = committed(1, (1, 2), &[(X, 0)], &[(X, 1)]);
     let stale = |begin| committed(2, (begin, 9), &[(X, 0)], &[(Y, 1)]);
-    is_wrong(&[first.clone(), stale(3)], "ended before the begin");
-    is_right(&[first.clone(), stale(2)]);
+    assert_invalid(&[first.clone(), stale(3)], "ended before the begin");
+    assert_valid(&[first.clone(), stale(2)]);
     // Who only reads may be behind, but for what its own session did, unless it asked.
     let reader = |session| committed(session, (3, 4), &[(X, 0)], &[]);
-    is_right(&[first.clone(), reader(2)]);
-    is_wrong(&[first.clone(), reader(1)], "is in its session before");
-    let asked = |moment| Transaction {
-        newest_at: Some(moment),
+    assert_valid(&[first.clone(), reader(2)]);
+    assert_invalid(&[first.clone(), reader(1)], "is in its session before");
+    let latest_reader = |time| Transaction {
+        latest_requested_at: Some(time),
         ..reader(2)
     };
-    is_right(&[first.clone(), asked(2)]);
-    is_wrong(&[first, asked(3)], "the newest was asked for");
+    assert_valid(&[first.clone(), latest_reader(2)]);
+    assert_invalid(&[first, latest_reader(3)], "the newest was asked for");
 }
 
 #[test]
-fn a_session_goes_back() {
+fn non_monotonic_reads_in_session() {
     let writer = committed(1, (1, 2), &[(X, 0)], &[(X, 1)]);
     let read = |session, begin, value| committed(session, (begin, begin), &[(X, value)], &[]);
-    is_wrong(
+    assert_invalid(
         &[writer.clone(), read(2, 3, 1), read(2, 4, 0)],
         "no order is possible",
     );
-    is_right(&[writer, read(2, 3, 1), read(3, 4, 0)]);
+    assert_valid(&[writer, read(2, 3, 1), read(3, 4, 0)]);
 }
 
 #[test]
-fn a_reader_sees_what_begins_later() {
-    is_wrong(
+fn read_from_the_future() {
+    assert_invalid(
         &[
             committed(1, (1, 2), &[(X, 1)], &[]),
             committed(2, (3, 4), &[], &[(X, 1)]),
@@ -170,37 +170,37 @@ fn long_fork() {
             committed(4, (1, 9), &[(X, second_sees_x), (Y, 1)], &[]),
         ]
     };
-    is_wrong(&history(0), "no order is possible");
-    is_right(&history(1));
+    assert_invalid(&history(0), "no order is possible");
+    assert_valid(&history(1));
 }
 
 #[test]
-fn an_unknown_that_must_have_happened() {
-    let unknown = ended(
+fn observed_unknown_transaction_counts_as_committed() {
+    let unknown = with_outcome(
         Outcome::Unknown,
         committed(1, (1, 2), &[(X, 0)], &[(X, 1), (Y, 1)]),
     );
     let read_x = committed(2, (9, 10), &[(X, 1)], &[]);
-    is_right(&[unknown.clone(), read_x.clone()]);
+    assert_valid(&[unknown.clone(), read_x.clone()]);
     // It happened as a whole, and what it read was so.
     let fractured = committed(3, (11, 12), &[(X, 1), (Y, 0)], &[]);
-    is_wrong(&[unknown.clone(), fractured], "no order is possible");
+    assert_invalid(&[unknown.clone(), fractured], "no order is possible");
     let rival = committed(3, (3, 4), &[(X, 0)], &[(X, 3)]);
-    is_wrong(&[unknown, read_x, rival], "no order is possible");
+    assert_invalid(&[unknown, read_x, rival], "no order is possible");
 }
 
 #[test]
-fn an_unknown_that_happens_after_its_end() {
-    let unknown = ended(Outcome::Unknown, committed(1, (1, 2), &[], &[(X, 1)]));
+fn unknown_transaction_may_commit_after_its_end() {
+    let unknown = with_outcome(Outcome::Unknown, committed(1, (1, 2), &[], &[(X, 1)]));
     let read = |begin, value| committed(2, (begin, begin + 1), &[(X, value)], &[(Y, begin)]);
-    is_right(&[unknown.clone(), read(5, 0), read(7, 1)]);
-    is_wrong(&[unknown, read(5, 1), read(7, 0)], "no order is possible");
+    assert_valid(&[unknown.clone(), read(5, 0), read(7, 1)]);
+    assert_invalid(&[unknown, read(5, 1), read(7, 0)], "no order is possible");
 }
 
 #[test]
-fn an_unknown_that_did_not_happen() {
-    let unknown = ended(Outcome::Unknown, committed(1, (1, 2), &[(X, 0)], &[(X, 1)]));
-    is_right(&[unknown, committed(2, (3, 4), &[(X, 0)], &[(X, 2)])]);
+fn unobserved_unknown_transaction_counts_as_aborted() {
+    let unknown = with_outcome(Outcome::Unknown, committed(1, (1, 2), &[(X, 0)], &[(X, 1)]));
+    assert_valid(&[unknown, committed(2, (3, 4), &[(X, 0)], &[(X, 2)])]);
 }
 
 #[test]
@@ -210,28 +210,28 @@ fn blind_writes() {
         committed(2, (1, 9), &[], &[(X, 2), (Y, 2)]),
     );
     let read = |x, y| committed(3, (10, 11), &[(X, x), (Y, y)], &[(X, 9)]);
-    is_right(&[one.clone(), two.clone(), read(1, 1)]);
-    is_right(&[one.clone(), two.clone(), read(2, 2)]);
-    is_wrong(&[one, two, read(1, 2)], "no order is possible");
+    assert_valid(&[one.clone(), two.clone(), read(1, 1)]);
+    assert_valid(&[one.clone(), two.clone(), read(2, 2)]);
+    assert_invalid(&[one, two, read(1, 2)], "no order is possible");
 }
 
 /// Each reader wants its writer's two values at once; only whole pairs one after the other work, and
 /// no pair must come first, so nothing can be deduced.
 #[test]
-fn only_a_search_finds_an_order() {
+fn search_finds_order_that_deduction_cannot() {
     let pairs = (1..=6).flat_map(|n| {
         [
             committed(2 * n, (1, 9), &[], &[(X, n), (Y, n)]),
             committed(2 * n + 1, (1, 9), &[(X, n), (Y, n)], &[]),
         ]
     });
-    is_right(&pairs.collect::<Vec<_>>());
+    assert_valid(&pairs.collect::<Vec<_>>());
 }
 
 /// Writers A and B of one register each have a reader, so one pair must come before the other, and
 /// nothing tells which. Either way two more such choices follow, and together they close a cycle.
 #[test]
-fn only_a_search_finds_that_there_is_none() {
+fn search_refutes_history_that_deduction_cannot() {
     let mut history = Vec::new();
     // Writer `name` of `register`, who writes also a register of its own; and its reader, who comes
     // after the other writers too.
@@ -258,20 +258,20 @@ fn only_a_search_finds_that_there_is_none() {
     assert!(violation.what.contains("prefixes"), "{violation}");
     // Without one of the followers there is an order.
     history.retain(|transaction| transaction.session != 50 + 14);
-    is_right(&history);
+    assert_valid(&history);
 }
 
 #[test]
-fn giving_up_is_no_verdict() {
+fn step_limit_yields_undecided() {
     let history = [
         committed(1, (1, 9), &[], &[(X, 1)]),
         committed(2, (1, 9), &[], &[(X, 2)]),
     ];
     assert_eq!(check(&history, 1), Ok(Verdict::Undecided));
-    let place = |transaction| Place {
+    let entry = |transaction| OrderEntry {
         transaction,
         took_effect: true,
     };
-    let order = vec![place(0), place(1)];
-    assert_eq!(check(&history, 9), Ok(Verdict::Explained(order)));
+    let order = vec![entry(0), entry(1)];
+    assert_eq!(check(&history, 9), Ok(Verdict::Valid(order)));
 }

@@ -3,7 +3,7 @@
 //! the check must agree with trying every order.
 
 mod anomalies;
-mod every_order;
+mod brute_force;
 mod serial_runs;
 
 use super::{Outcome, Register, Transaction, Value};
@@ -19,7 +19,7 @@ fn committed(
         session,
         begin,
         end,
-        newest_at: None,
+        latest_requested_at: None,
         reads: reads.to_vec(),
         writes: writes.to_vec(),
         outcome: Outcome::Committed,
@@ -27,7 +27,7 @@ fn committed(
 }
 
 /// The same, ended in another way.
-fn ended(outcome: Outcome, transaction: Transaction) -> Transaction {
+fn with_outcome(outcome: Outcome, transaction: Transaction) -> Transaction {
     Transaction {
         outcome,
         ..transaction

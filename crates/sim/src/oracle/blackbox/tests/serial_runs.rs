@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use super::super::{Outcome, Place, Register, Transaction, Value, Verdict, check};
-use crate::random::{Purpose, Random};
+use super::super::{OrderEntry, Outcome, Register, Transaction, Value, Verdict, check};
+use crate::random::{Random, RandomStream};
 
 type Accesses = Vec<(Register, Value)>;
 
@@ -12,20 +12,20 @@ const RUNS: u64 = 150;
 const STEPS_MAX: u64 = 100_000;
 
 #[test]
-fn real_runs_pass() {
+fn serial_histories_are_valid() {
     for seed in 0..RUNS {
         let run = Run::draw(seed);
         let verdict = check(&run.history, STEPS_MAX);
-        let Ok(Verdict::Explained(order)) = verdict else {
+        let Ok(Verdict::Valid(order)) = verdict else {
             panic!("seed {seed}: {verdict:?}");
         };
-        assert!(replays(&run.history, &order), "seed {seed}");
+        assert!(reads_match(&run.history, &order), "seed {seed}");
     }
 }
 
 #[test]
-fn an_update_that_is_lost_is_noticed() {
-    broken_runs_fail(|history, random| {
+fn detects_lost_update() {
+    assert_corruption_is_detected(|history, random| {
         // The second of two that changed a register reads what the first one read.
         let pairs = pairs(history, |_, second, register| writes(second, register));
         let &(first, second, register) = pairs.get(random.below(pairs.len() as u64) as usize)?;
@@ -36,8 +36,8 @@ fn an_update_that_is_lost_is_noticed() {
 }
 
 #[test]
-fn a_stale_read_is_noticed() {
-    broken_runs_fail(|history, random| {
+fn detects_stale_read() {
+    assert_corruption_is_detected(|history, random| {
         // Only time tells: the second does not change what the first one changed.
         let pairs = pairs(history, |first, second, register| {
             first.end < second.begin && !writes(second, register)
@@ -50,22 +50,22 @@ fn a_stale_read_is_noticed() {
 }
 
 #[test]
-fn an_update_that_its_reader_saw_and_that_was_refused_is_noticed() {
-    broken_runs_fail(|history, random| {
+fn detects_aborted_read() {
+    assert_corruption_is_detected(|history, random| {
         let pairs = pairs(history, |_, _, _| true);
         let &(first, ..) = pairs.get(random.below(pairs.len() as u64) as usize)?;
-        history[first].outcome = Outcome::NotHappened;
+        history[first].outcome = Outcome::Aborted;
         Some(())
     });
 }
 
 /// Breaks something in many runs; returns `None` where there is nothing to break.
-fn broken_runs_fail(breaks: impl Fn(&mut [Transaction], &mut Random) -> Option<()>) {
+fn assert_corruption_is_detected(corrupt: impl Fn(&mut [Transaction], &mut Random) -> Option<()>) {
     let mut broken = 0;
     for seed in 0..RUNS {
         let mut history = Run::draw(seed).history;
-        let mut random = Random::new(seed, Purpose::Audit);
-        if breaks(&mut history, &mut random).is_some() {
+        let mut random = Random::new(seed, RandomStream::Audit);
+        if corrupt(&mut history, &mut random).is_some() {
             broken += 1;
             let verdict = check(&history, STEPS_MAX);
             assert!(verdict.is_err(), "seed {seed}: {verdict:?}");
@@ -111,16 +111,16 @@ fn set_read(transaction: &mut Transaction, register: Register, value: Value) {
 }
 
 /// Whether the transactions, one after the other in this order, read what they read.
-fn replays(history: &[Transaction], order: &[Place]) -> bool {
+fn reads_match(history: &[Transaction], order: &[OrderEntry]) -> bool {
     let mut heap: BTreeMap<Register, Value> = BTreeMap::new();
-    order.iter().all(|place| {
-        let transaction = &history[place.transaction];
+    order.iter().all(|entry| {
+        let transaction = &history[entry.transaction];
         let mut reads = transaction.reads.iter();
-        let right = reads.all(|(r, value)| heap.get(r).copied().unwrap_or(0) == *value);
-        if place.took_effect {
+        let matches = reads.all(|(r, value)| heap.get(r).copied().unwrap_or(0) == *value);
+        if entry.took_effect {
             heap.extend(transaction.writes.iter().copied());
         }
-        right
+        matches
     })
 }
 
@@ -136,7 +136,7 @@ struct Run {
 
 impl Run {
     fn draw(seed: u64) -> Self {
-        let mut random = Random::new(seed, Purpose::Plan);
+        let mut random = Random::new(seed, RandomStream::Plan);
         let mut run = Self {
             history: Vec::new(),
             states: vec![BTreeMap::new()],
@@ -144,8 +144,8 @@ impl Run {
             sessions: vec![(0, 0); random.within(1..9) as usize],
         };
         let count = random.within(20..200);
-        for place in 1..=count {
-            run.happen(place * 10, &mut random);
+        for step in 1..=count {
+            run.execute(step * 10, &mut random);
         }
         // The order of the history must not help.
         for last in (1..run.history.len()).rev() {
@@ -156,16 +156,16 @@ impl Run {
     }
 
     /// One transaction takes its place at the moment `now`, if its session is free.
-    fn happen(&mut self, now: u64, random: &mut Random) {
+    fn execute(&mut self, now: u64, random: &mut Random) {
         let session = random.below(self.sessions.len() as u64) as usize;
         let (free, seen) = self.sessions[session];
         if free >= now {
             return;
         }
-        let begin = free.max(now.saturating_sub(random.log_within(1..100))) + 1;
-        let end = now + random.log_within(1..60);
+        let begin = free.max(now.saturating_sub(random.log_uniform(1..100))) + 1;
+        let end = now + random.log_uniform(1..60);
         let outcome = match random.below(20) {
-            0 => Outcome::NotHappened,
+            0 => Outcome::Aborted,
             1 => Outcome::Unknown,
             _ => Outcome::Committed,
         };
@@ -178,7 +178,7 @@ impl Run {
             false => random.within(seen as u64..newest as u64 + 1) as usize,
         };
         let mut state = self.states[at].clone();
-        let (reads, writes) = self.touch(&state, now, random);
+        let (reads, writes) = self.random_accesses(&state, now, random);
         let writes = match outcome {
             Outcome::Committed if !update => Vec::new(),
             _ => writes,
@@ -193,13 +193,13 @@ impl Run {
             at
         };
         // A station whose transaction is unknown comes back as somebody else.
-        let life = self.history.len() as u64;
+        let unique = self.history.len() as u64;
         let name = session as u64;
         self.sessions[session] = (end, at);
         self.history.push(Transaction {
             session: name
                 + if outcome == Outcome::Unknown {
-                    life << 8
+                    unique << 8
                 } else {
                     0
                 },
@@ -209,14 +209,14 @@ impl Run {
                 Outcome::Unknown if reads.is_empty() => begin,
                 _ => end,
             },
-            newest_at: (at == newest && !happens).then_some(begin),
+            latest_requested_at: (at == newest && !happens).then_some(begin),
             reads,
             writes,
             outcome,
         });
     }
 
-    fn touch(
+    fn random_accesses(
         &self,
         state: &BTreeMap<Register, Value>,
         now: u64,

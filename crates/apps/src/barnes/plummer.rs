@@ -1,0 +1,81 @@
+//! Where the bodies are at first: a ball of stars in balance, after Plummer, as Aarseth, Hénon and Wielen draw it
+//! (Astronomy and Astrophysics 37, 1974). Its radius, mass and energy are those that such runs are compared by: a mass
+//! of 1, a gravitational constant of 1, an energy of -1/4.
+
+use std::f64::consts::PI;
+
+use super::Vector;
+use crate::bank::SplitMix64;
+
+/// Stars beyond the radius that holds this part of them are drawn again.
+const MASS_CUTOFF: f64 = 0.999;
+
+/// Place and velocity of star `number` of a `seed`.
+#[must_use]
+pub fn sample_body(seed: u64, number: u64) -> (Vector, Vector) {
+    // Each has random numbers of its own.
+    let mut random = SplitMix64::new(SplitMix64::new(seed).skip(number).next_u64());
+    let mut uniform = || (random.next_u64() >> 11) as f64 / (1_u64 << 53) as f64;
+    let mass_fraction = MASS_CUTOFF * (1.0 - uniform());
+    let root = cube_root(mass_fraction);
+    // Of the mass within radius r there is r³ / (1 + r²)^(3/2).
+    let radius = root / (1.0 - root * root).sqrt();
+    let (speed_ratio, escape) = loop {
+        let (ratio, height) = (uniform(), uniform() / 10.0);
+        let rest = 1.0 - ratio * ratio;
+        if height < ratio * ratio * rest * rest * rest * rest.sqrt() {
+            break (
+                ratio,
+                2.0_f64.sqrt() / (1.0 + radius * radius).sqrt().sqrt(),
+            );
+        }
+    };
+    let mut random_vector = |length: f64| loop {
+        let direction = [(); 3].map(|()| 2.0 * uniform() - 1.0);
+        let square: f64 = direction
+            .iter()
+            .map(|component| component * component)
+            .sum();
+        if square <= 1.0 && square > 0.0 {
+            break direction.map(|component| component * (length / square.sqrt()));
+        }
+    };
+    let scale = 3.0 * PI / 16.0;
+    (
+        random_vector(radius * scale),
+        random_vector(speed_ratio * escape / scale.sqrt()),
+    )
+}
+
+/// The cube root of a number from 0 to 1, by Newton's method: the same bits everywhere.
+fn cube_root(number: f64) -> f64 {
+    let mut root = 1.0;
+    if number <= 0.0 {
+        return 0.0;
+    }
+    loop {
+        let next = (2.0 * root + number / (root * root)) / 3.0;
+        // It comes from above, and ends where rounding does.
+        if next >= root {
+            return root;
+        }
+        root = next;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cube_root_is_accurate() {
+        for number in [1e-12, 0.001, 0.3, 0.999, 1.0] {
+            let root = cube_root(number);
+            assert!(
+                (root * root * root / number - 1.0).abs() < 1e-14,
+                "{number}"
+            );
+        }
+        assert_eq!(cube_root(0.0), 0.0);
+    }
+}

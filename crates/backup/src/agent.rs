@@ -1,0 +1,114 @@
+//! Copies each new checkpoint of a page server's directory, while the page server goes on.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::mpsc::{self, RecvTimeoutError, Sender, TryRecvError};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use plurix_store::{Checkpoint, Inspector, RealDisk};
+
+use crate::objects::Target;
+use crate::uploader::Uploader;
+use crate::{BackupError, Location};
+
+/// How copies are made.
+#[derive(Debug, Clone)]
+pub struct BackupOptions {
+    /// Whose checkpoints are copied: a page server's directory.
+    pub dir: PathBuf,
+    /// Where to.
+    pub location: Location,
+    /// It looks for a new checkpoint so often.
+    pub interval: Duration,
+    /// So many checkpoints are kept there, one at least.
+    pub keep: usize,
+    /// An operation on the location fails if it makes no progress for this long.
+    pub timeout: Duration,
+}
+
+/// What a [`BackupAgent`] reports, in every round.
+#[derive(Debug)]
+pub enum BackupEvent {
+    /// The newest checkpoint of this timeline whose objects are all in the location.
+    Newest(Option<Checkpoint>),
+    /// This many objects had disappeared or been truncated, and were uploaded again.
+    Repaired(u64),
+    /// This many backups lack images that the data directory no longer has.
+    Incomplete(u64),
+    /// The round succeeded.
+    Succeeded,
+    /// The round failed. The next one tries again.
+    Failed(String),
+}
+
+/// A thread that copies.
+#[derive(Debug)]
+pub struct BackupAgent {
+    stop: Sender<()>,
+    thread: JoinHandle<Result<(), BackupError>>,
+}
+
+impl BackupAgent {
+    /// Starts the first round immediately, and reports to `notify`.
+    pub fn start(
+        options: BackupOptions,
+        mut notify: impl FnMut(BackupEvent) + Send + 'static,
+    ) -> io::Result<Self> {
+        let (stop, stopped) = mpsc::channel();
+        let thread = thread::Builder::new().name("plurix-copies".to_owned());
+        let work = move || {
+            let (mut target, mut uploader, mut is_last) = (None, None, false);
+            loop {
+                let result = run_round(&options, &mut target, &mut uploader, &mut notify);
+                notify(match &result {
+                    Ok(()) => BackupEvent::Succeeded,
+                    Err(error) => BackupEvent::Failed(error.to_string()),
+                });
+                // A shutdown does not wait for a second timeout of an unreachable location.
+                let is_stopping = stopped.try_recv() == Err(TryRecvError::Disconnected);
+                if is_last || is_stopping && result.as_ref().is_err_and(is_timeout) {
+                    return result;
+                }
+                is_last = stopped.recv_timeout(options.interval) != Err(RecvTimeoutError::Timeout);
+            }
+        };
+        let thread = thread.spawn(work)?;
+        Ok(Self { stop, thread })
+    }
+
+    /// Runs a last round and stops the thread.
+    ///
+    /// # Errors
+    /// If the newest checkpoint could not be backed up.
+    pub fn finish(self) -> Result<(), BackupError> {
+        drop(self.stop);
+        let result = self.thread.join();
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+}
+
+fn is_timeout(error: &BackupError) -> bool {
+    matches!(error, BackupError::Location { source, .. } if source.kind() == io::ErrorKind::TimedOut)
+}
+
+fn run_round(
+    options: &BackupOptions,
+    target: &mut Option<Target>,
+    uploader: &mut Option<Uploader>,
+    notify: &mut dyn FnMut(BackupEvent),
+) -> Result<(), BackupError> {
+    if let Some(uploader) = uploader {
+        return uploader.run_round(options, notify);
+    }
+    let local = Inspector::open(&RealDisk::new(&options.dir))?;
+    if local.checkpoints().is_empty() {
+        return Ok(());
+    }
+    let target = match target {
+        Some(target) => target,
+        None => target.insert(Target::open(&options.location, options.timeout)?),
+    };
+    let started = Uploader::start(options, target.clone(), &local.describe(None)?)?;
+    uploader.insert(started).run_round(options, notify)
+}

@@ -1,0 +1,325 @@
+//! Lies about a run, one for each thing that the judge looks at. A judge that believes one of them
+//! proves nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use clap::ValueEnum;
+use plurix_wire::wal_record::{Body, Record};
+use plurix_wire::{PageNumber, WriteSet, WriteSetBuilder};
+
+use super::evidence::Evidence;
+use crate::history::{Access, Attempt, Entry, TransactionKind};
+
+/// A lie.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Falsification {
+    /// An answered commit was not in the log.
+    LostCommit,
+    /// A commit stands in the log twice, under two numbers.
+    RepeatedCommit,
+    /// A word was read that nobody had written.
+    WrongRead,
+    /// An audit found a sum that never was.
+    WrongSum,
+    /// Another value was written than the log has.
+    WrongWrite,
+    /// A commit was answered with the number of its neighbour.
+    WrongNumber,
+    /// A commit was answered that was refused.
+    Refused,
+    /// A commit was begun after a later one was answered.
+    OutOfOrder,
+    /// Between the snapshot of a commit and its number, another one wrote what it had read.
+    StaleRead,
+    /// An attempt began before its station's own commit.
+    ForgottenOwn,
+    /// A read that asked for the newest snapshot got an old one.
+    StaleLatest,
+    /// An activity that was spawned has not run.
+    NotRun,
+    /// An activity has run twice.
+    RanTwice,
+    /// An effect was done twice.
+    RepeatedEffect,
+    /// An effect was done although its transaction was refused.
+    EarlyEffect,
+    /// The log has a commit that no worker asked for.
+    Phantom,
+}
+
+impl Falsification {
+    /// The oracle that must notice.
+    #[must_use]
+    pub fn oracle(self) -> &'static str {
+        match self {
+            Self::LostCommit | Self::RepeatedCommit | Self::Refused | Self::Phantom => "numbering",
+            Self::WrongRead => "opacity",
+            Self::WrongSum => "bank",
+            Self::WrongWrite | Self::WrongNumber | Self::OutOfOrder | Self::StaleRead => {
+                "strict serializability"
+            }
+            Self::ForgottenOwn | Self::StaleLatest => "session",
+            Self::NotRun | Self::RanTwice => "activities",
+            Self::RepeatedEffect | Self::EarlyEffect => "on_commit",
+        }
+    }
+
+    /// Falsifies the evidence; returns whether there was something that it could say.
+    pub fn apply(self, evidence: &mut Evidence) -> bool {
+        match self {
+            Self::LostCommit | Self::RepeatedCommit => self.falsify_wal(evidence),
+            Self::StaleRead => insert_conflicting_write(evidence),
+            Self::RepeatedEffect | Self::EarlyEffect => self.falsify_effects(evidence),
+            Self::Phantom => remove_acked_attempt(evidence, |attempt| {
+                attempt.kind == TransactionKind::BlindWrite
+            }),
+            Self::NotRun | Self::RanTwice => self.falsify_tasks(evidence),
+            _ => self.falsify_attempts(evidence),
+        }
+    }
+
+    fn falsify_wal(self, evidence: &mut Evidence) -> bool {
+        let acked = acked_commits(evidence);
+        let records = &mut evidence.records;
+        let commit = |record: &Record| matches!(record.body, Body::Commit { .. });
+        let Some(last) = records.iter().rposition(commit) else {
+            return false;
+        };
+        let known = |record: &Record| commit(record) && acked.contains(&record.stamp.number.0);
+        let Some(before) = records[..last].iter().rposition(known) else {
+            return false;
+        };
+        if self == Self::LostCommit {
+            records.remove(before);
+        } else {
+            let mut duplicate = records[before].clone();
+            duplicate.stamp.number = records[last].stamp.number.next();
+            records.insert(last + 1, duplicate);
+        }
+        true
+    }
+
+    fn falsify_effects(self, evidence: &mut Evidence) -> bool {
+        for history in &mut evidence.histories {
+            let entries = &mut history.entries;
+            let is_target = |entry: &Entry| match self {
+                Self::EarlyEffect => is_rejected(entry, entries),
+                _ => matches!(entry, Entry::Effect { .. }),
+            };
+            if let Some(index) = entries.iter().position(is_target) {
+                let attempt = match &entries[index] {
+                    Entry::Attempt(attempt) => attempt.number,
+                    Entry::Effect { attempt } => *attempt,
+                    _ => continue,
+                };
+                entries.insert(index + 1, Entry::Effect { attempt });
+                return true;
+            }
+        }
+        false
+    }
+
+    fn falsify_tasks(self, evidence: &mut Evidence) -> bool {
+        let mut first = None;
+        for history in &mut evidence.histories {
+            let tasks = history.attempts().filter_map(|attempt| {
+                let is_acked = history.acked_commit(attempt).is_some();
+                let TransactionKind::Task(task) = attempt.kind else {
+                    return None;
+                };
+                is_acked.then_some((attempt.number, task))
+            });
+            for (number, task) in Vec::from_iter(tasks) {
+                let kind = match (self, first) {
+                    (Self::NotRun, _) => TransactionKind::Churn,
+                    (_, Some(first)) => TransactionKind::Task(first),
+                    (_, None) => {
+                        first = Some(task);
+                        continue;
+                    }
+                };
+                let mut entries = history.entries.iter_mut();
+                return entries.any(|entry| match entry {
+                    Entry::Attempt(attempt) if attempt.number == number => {
+                        attempt.kind = kind;
+                        true
+                    }
+                    _ => false,
+                });
+            }
+        }
+        false
+    }
+
+    fn falsify_attempts(self, evidence: &mut Evidence) -> bool {
+        let newest = acked_commits(evidence).last().copied().unwrap_or_default();
+        for history in &mut evidence.histories {
+            let entries = &mut history.entries;
+            for index in (1..entries.len()).rev() {
+                let (before, rest) = entries.split_at_mut(index);
+                let (Some(Entry::Attempt(attempt)), Some(Entry::Done { at, number, .. })) =
+                    (before.last_mut(), rest.first_mut())
+                else {
+                    continue;
+                };
+                if self.falsify_attempt(attempt, at, number, newest) {
+                    if self == Self::Refused {
+                        // The transaction ran again, it says, and came to nothing.
+                        let Entry::Attempt(attempt) = entries[index - 1].clone() else {
+                            unreachable!("matched above");
+                        };
+                        let retry = Attempt {
+                            sequence: u64::MAX,
+                            completed: false,
+                            accesses: Vec::new(),
+                            ..attempt
+                        };
+                        entries[index] = Entry::Attempt(retry);
+                    }
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
+    /// Changes what is said of one attempt and of its answer, if this lie can.
+    fn falsify_attempt(
+        self,
+        attempt: &mut Attempt,
+        acked_at: &mut u64,
+        number: &mut Option<u64>,
+        newest: u64,
+    ) -> bool {
+        let kind = attempt.kind;
+        let first_read = attempt.accesses.iter_mut().find_map(|access| match access {
+            Access::Read(_, value) => Some(value),
+            Access::Write(..) => None,
+        });
+        match (self, number) {
+            (Self::WrongRead, _) if kind == TransactionKind::ReadOnly => {
+                first_read.is_some_and(|value| {
+                    *value ^= 1 << 40;
+                    true
+                })
+            }
+            (Self::WrongSum, _) if kind == TransactionKind::Audit => {
+                first_read.is_some_and(|value| {
+                    *value += 1;
+                    true
+                })
+            }
+            (Self::WrongWrite, Some(_)) if kind == TransactionKind::BlindWrite => {
+                let Some(Access::Write(_, value)) = attempt.accesses.last_mut() else {
+                    return false;
+                };
+                *value ^= 1;
+                true
+            }
+            // The neighbour before it: a later number would also contradict what the station saw
+            // next, which another oracle notices first.
+            (Self::WrongNumber, Some(number))
+                if kind.is_fully_recorded() && *number > attempt.snapshot + 1 =>
+            {
+                *number -= 1;
+                true
+            }
+            (Self::Refused, Some(_)) => kind.is_fully_recorded(),
+            (Self::OutOfOrder, Some(number)) if *number < newest => {
+                attempt.at = u64::MAX;
+                *acked_at = u64::MAX;
+                true
+            }
+            (Self::ForgottenOwn, _) if kind == TransactionKind::ReadOnly && attempt.number > 50 => {
+                attempt.snapshot = 1;
+                true
+            }
+            (Self::StaleLatest, _) if kind == TransactionKind::Audit => {
+                attempt.latest_requested_at = Some(u64::MAX);
+                attempt.snapshot < newest
+            }
+            _ => false,
+        }
+    }
+}
+
+/// Whether an entry is an attempt that was refused: its transaction runs again.
+fn is_rejected(entry: &Entry, entries: &[Entry]) -> bool {
+    let Entry::Attempt(attempt) = entry else {
+        return false;
+    };
+    entries.iter().any(|other| {
+        matches!(other, Entry::Attempt(next)
+            if next.transaction == attempt.transaction && next.number == attempt.number + 1)
+    })
+}
+
+/// Leaves out an attempt that was answered, and its answer.
+fn remove_acked_attempt(evidence: &mut Evidence, predicate: impl Fn(&Attempt) -> bool) -> bool {
+    for history in &mut evidence.histories {
+        let found = history
+            .attempts()
+            .find(|attempt| predicate(attempt) && history.acked_commit(attempt).is_some());
+        let Some(removed) = found.map(|attempt| attempt.number) else {
+            continue;
+        };
+        history.entries.retain(|entry| match entry {
+            Entry::Attempt(attempt) => attempt.number != removed,
+            Entry::Done { attempt, .. } | Entry::Effect { attempt } => *attempt != removed,
+            _ => true,
+        });
+        return true;
+    }
+    false
+}
+
+/// Lets a commit between the snapshot and the number of another write what that one has read. It
+/// writes what is there anyway, so that nobody sees another value.
+fn insert_conflicting_write(evidence: &mut Evidence) -> bool {
+    let acked = acked_commits(evidence);
+    let mut reads = evidence.histories.iter().flat_map(|history| {
+        history.attempts().filter_map(|attempt| {
+            let read = attempt.accesses.iter().find_map(|access| match access {
+                Access::Read(at, value) => Some((*at, *value)),
+                Access::Write(..) => None,
+            });
+            let mut between = acked.range(attempt.snapshot + 1..history.acked_commit(attempt)?);
+            Some((*between.next()?, read?))
+        })
+    });
+    let Some((between, (at, value))) = reads.next() else {
+        return false;
+    };
+    for record in &mut evidence.records {
+        if let Body::Commit { writes, .. } = &mut record.body
+            && record.stamp.number.0 == between
+        {
+            *writes = with_word(writes, at, value);
+            return true;
+        }
+    }
+    false
+}
+
+/// The commits that were answered.
+fn acked_commits(evidence: &Evidence) -> BTreeSet<u64> {
+    let acks = evidence.histories.iter().flat_map(|history| history.acks());
+    acks.map(|(_, number)| number).collect()
+}
+
+/// A write set that writes the word at `at`, too.
+fn with_word(writes: &WriteSet, at: u64, value: u64) -> WriteSet {
+    let mut bytes: BTreeMap<u64, u8> = (at..).zip(value.to_le_bytes()).collect();
+    for section in writes.sections() {
+        for extent in section.extents() {
+            let start = section.page().offset() + u64::from(extent.offset);
+            bytes.extend((start..).zip(extent.bytes.iter().copied()));
+        }
+    }
+    let mut builder = WriteSetBuilder::new();
+    for (at, byte) in bytes {
+        let page = PageNumber::containing(at);
+        builder.push(page, (at - page.offset()) as usize, &[byte]);
+    }
+    builder.finish()
+}

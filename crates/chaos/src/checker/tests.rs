@@ -1,0 +1,133 @@
+//! The judge on trial: a run without faults, whose processes are threads here, and every lie that
+//! can be told about it.
+
+use std::path::Path;
+use std::thread;
+
+use clap::ValueEnum;
+use plurix::net::Address;
+use plurix::{Options, PageServer, ServerOptions, Station};
+
+use super::evidence::{HEAP_BYTES, InitialState};
+use super::falsify::Falsification;
+use super::*;
+use crate::cluster::copy_dir;
+use crate::final_check;
+use crate::history::{Entry, HistoryWriter};
+use crate::runner::set_up;
+use crate::tables::Tables;
+use crate::workload::{ChaosTask, Workload};
+
+const WORKERS: u32 = 3;
+const STEPS: u32 = 250;
+
+/// Runs `STEPS` transactions of one worker, and then all activities that are left.
+fn run_worker(address: &Address, directory: &Path, worker: u32) {
+    let mut station = Station::join(address, Options::default()).unwrap();
+    let history = HistoryWriter::create(&directory.join(format!("{worker}"))).unwrap();
+    let tables = Tables::open(&mut station).unwrap();
+    ChaosTask::register(&mut station, &history, tables);
+    let mut workload = Workload::new(1, worker, 1, history, tables);
+    for _ in 0..STEPS {
+        workload.step(&mut station).unwrap();
+    }
+    workload.drain(&mut station).unwrap();
+    workload.audit(&mut station, true).unwrap();
+}
+
+/// A run in `directory`: histories and a heap whose page server has ended.
+fn run(directory: &Path) -> InitialState {
+    let address = Address::Unix(directory.join("socket"));
+    let mut options = ServerOptions::new(directory.join("heap"), address.clone());
+    options.heap_bytes = Some(HEAP_BYTES);
+    let server = PageServer::open(options).unwrap();
+    let stop = server.stop_handle();
+    let server = thread::spawn(move || server.run());
+    let mut observer = Station::join(&address, Options::default()).unwrap();
+    let (tables, initial, heap) = set_up(&mut observer).unwrap();
+    let histories = directory.join("histories");
+    std::fs::create_dir(&histories).unwrap();
+    thread::scope(|scope| {
+        for worker in 1..=WORKERS {
+            let (address, histories) = (&address, &histories);
+            scope.spawn(move || run_worker(address, histories, worker));
+        }
+    });
+    observer.latest().unwrap();
+
+    // The heap that is there is what the judge makes of the log that is being written.
+    copy_dir(&directory.join("heap"), &directory.join("copy")).unwrap();
+    let mut checker = Checker::new(initial.clone());
+    let evidence = checker
+        .collect_evidence(&histories, &directory.join("copy"))
+        .unwrap();
+    checker.check(&evidence).unwrap();
+    assert!(final_check::compare_with_wal(&mut observer, &checker).unwrap() > 0);
+    final_check::free_and_check_leaks(&mut observer, &tables, &checker, &heap).unwrap();
+    drop(observer);
+    stop.stop();
+    server.join().unwrap().unwrap();
+    initial
+}
+
+#[test]
+fn accepts_valid_run_and_detects_every_falsification() {
+    let directory = tempfile::tempdir().unwrap();
+    let initial = run(directory.path());
+    let (histories, heap) = (
+        directory.path().join("histories"),
+        directory.path().join("copy"),
+    );
+    let trial = |falsification: Option<Falsification>| {
+        let mut checker = Checker::new(initial.clone());
+        let mut evidence = checker.collect_evidence(&histories, &heap).unwrap();
+        let applied = falsification.is_none_or(|falsification| falsification.apply(&mut evidence));
+        assert!(
+            applied,
+            "there is nothing that {falsification:?} could be about"
+        );
+        let verdict = checker.check(&evidence);
+        (verdict, checker.stats())
+    };
+    let (verdict, stats) = trial(None);
+    verdict.unwrap();
+    assert!(stats.tasks > 0 && stats.failed > 0 && stats.audits > 0);
+    for falsification in Falsification::value_variants() {
+        let Err(violation) = trial(Some(*falsification)).0 else {
+            panic!("the judge believes {falsification:?}");
+        };
+        assert_eq!(
+            violation.oracle,
+            falsification.oracle(),
+            "{falsification:?}: {violation}"
+        );
+    }
+}
+
+#[test]
+fn truncated_wal_is_a_durability_violation() {
+    let directory = tempfile::tempdir().unwrap();
+    let initial = run(directory.path());
+    let histories = directory.path().join("histories");
+    let mut checker = Checker::new(initial);
+    let mut evidence = checker
+        .collect_evidence(&histories, &directory.path().join("copy"))
+        .unwrap();
+    checker.check(&evidence).unwrap();
+    evidence.histories.clear();
+    checker.check(&evidence).unwrap();
+    evidence.records.pop();
+    assert_eq!(checker.check(&evidence).unwrap_err().oracle, "durability");
+}
+
+#[test]
+fn reported_corruption_is_a_violation() {
+    let history = evidence::History {
+        path: "life".into(),
+        entries: vec![Entry::Corruption {
+            description: "a block".to_owned(),
+        }],
+    };
+    let verdict = ExactlyOnce::default().check_effects(&history, &BTreeMap::new());
+    assert_eq!(verdict.unwrap_err().oracle, "allocator");
+}

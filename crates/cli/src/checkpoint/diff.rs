@@ -1,0 +1,158 @@
+//! `plurix checkpoint diff`.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use plurix::CheckpointId;
+use plurix::checkpoints::{PageDiff, inspect};
+use serde::Serialize;
+
+use super::parse_id;
+use super::progress::with_progress;
+use crate::{Exit, output, table};
+
+const EXAMPLES: &str = "\
+Examples:
+  plurix checkpoint diff 16 17 --dir heap
+  plurix checkpoint diff 16 17 --dir heap --json | jq '.runs[0]'
+
+Pages are numbered from 0, and have 64 lines of 64 bytes.";
+
+/// Runs of pages that people are shown.
+const MAX_RANGES_SHOWN: usize = 20;
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(super) struct DiffOptions {
+    /// One checkpoint.
+    #[arg(value_name = "A", value_parser = parse_id)]
+    a: CheckpointId,
+    /// The other one.
+    #[arg(value_name = "B", value_parser = parse_id)]
+    b: CheckpointId,
+    /// The page server's directory; it may be running.
+    #[arg(long)]
+    dir: PathBuf,
+    /// Print JSON, with all runs of pages.
+    #[arg(long)]
+    json: bool,
+}
+
+/// What differs, in JSON.
+#[derive(Debug, Serialize)]
+struct DiffOutput {
+    a: u32,
+    b: u32,
+    pages: u64,
+    pages_changed: u64,
+    cache_lines_changed: u64,
+    bytes_changed: u64,
+    ranges: Vec<ChangedRange>,
+}
+
+/// Pages in a row that differ.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+struct ChangedRange {
+    first_page: u32,
+    pages: u32,
+    lines: u64,
+    bytes: u64,
+}
+
+impl ChangedRange {
+    /// The fewest runs that are just these pages, which ascend.
+    fn coalesce(pages: &[PageDiff]) -> Vec<Self> {
+        let mut ranges: Vec<Self> = Vec::new();
+        for page in pages {
+            let (lines, bytes) = (
+                u64::from(page.cache_lines.0.count_ones()),
+                u64::from(page.bytes),
+            );
+            match ranges.last_mut() {
+                Some(range) if range.first_page + range.pages == page.page.0 => {
+                    range.pages += 1;
+                    range.lines += lines;
+                    range.bytes += bytes;
+                }
+                _ => ranges.push(Self {
+                    first_page: page.page.0,
+                    pages: 1,
+                    lines,
+                    bytes,
+                }),
+            }
+        }
+        ranges
+    }
+}
+
+pub(super) fn diff(options: &DiffOptions) -> anyhow::Result<Exit> {
+    let inspector = inspect(&options.dir)?;
+    let difference = with_progress("comparing", |progress| {
+        inspector.diff(options.a, options.b, progress)
+    })?;
+    let ranges = ChangedRange::coalesce(&difference.changed);
+    let result = DiffOutput {
+        a: options.a.0,
+        b: options.b.0,
+        pages: difference.pages,
+        pages_changed: difference.changed.len() as u64,
+        cache_lines_changed: ranges.iter().map(|range| range.lines).sum(),
+        bytes_changed: ranges.iter().map(|range| range.bytes).sum(),
+        ranges,
+    };
+    output::print_result(options.json, &result, print_text)
+}
+
+fn print_text(result: &DiffOutput) {
+    output::print_line(format_args!(
+        "checkpoints {} and {}: {} of {} pages differ, in {} lines and {} bytes",
+        result.a,
+        result.b,
+        result.pages_changed,
+        result.pages,
+        result.cache_lines_changed,
+        result.bytes_changed
+    ));
+    if result.ranges.is_empty() {
+        return;
+    }
+    let shown = result.ranges.iter().take(MAX_RANGES_SHOWN);
+    let rows = shown.map(|range| {
+        let numbers = [
+            range.first_page.into(),
+            range.pages.into(),
+            range.lines,
+            range.bytes,
+        ];
+        numbers.map(|number: u64| number.to_string()).to_vec()
+    });
+    table::print("from page|pages|lines|bytes", rows);
+    let more = result.ranges.len().saturating_sub(MAX_RANGES_SHOWN);
+    if more > 0 {
+        output::print_line(format_args!("and {more} more; --json has all"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn consecutive_pages_form_one_range() {
+        let page = |page: u32| PageDiff {
+            page: plurix::checkpoints::PageNumber(page),
+            cache_lines: plurix::checkpoints::CacheLineMask(0b101),
+            bytes: 7,
+        };
+        let range = |first_page, pages| ChangedRange {
+            first_page,
+            pages,
+            lines: 2 * u64::from(pages),
+            bytes: 7 * u64::from(pages),
+        };
+        let ranges = ChangedRange::coalesce(&[3, 4, 5, 9].map(page));
+        assert_eq!(ranges, [range(3, 3), range(9, 1)]);
+        assert_eq!(ChangedRange::coalesce(&[]), []);
+    }
+}

@@ -1,0 +1,95 @@
+//! `plurix completions` and `plurix man`: what shells and readers of manuals want to know of the
+//! command, made from its grammar.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use clap::{Args, Command};
+use clap_complete::Shell;
+use serde::Serialize;
+
+use crate::{Exit, arguments, output};
+
+const COMPLETIONS_EXAMPLES: &str = "\
+Examples:
+  plurix completions bash > ~/.local/share/bash-completion/completions/plurix
+  plurix completions zsh > ~/.zfunc/_plurix
+  plurix completions fish > ~/.config/fish/completions/plurix.fish";
+
+const MAN_EXAMPLES: &str = "\
+Example:
+  plurix man ~/.local/share/man/man1 && man plurix-page-server";
+
+#[derive(Debug, Args)]
+#[command(after_help = COMPLETIONS_EXAMPLES)]
+pub(crate) struct CompletionsOptions {
+    /// The shell to be told.
+    shell: Shell,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = MAN_EXAMPLES)]
+pub(crate) struct ManOptions {
+    /// Where the pages go; made if it is not there.
+    dir: PathBuf,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// The pages that were written.
+#[derive(Debug, Serialize)]
+struct ManOutput {
+    pages: Vec<String>,
+}
+
+/// Prints a script for a shell.
+pub(crate) fn completions(options: &CompletionsOptions) -> anyhow::Result<Exit> {
+    let mut script = Vec::new();
+    let mut cli = arguments::definition();
+    clap_complete::generate(options.shell, &mut cli, "plurix", &mut script);
+    // A reader that has gone misses nothing that it wanted.
+    let _ = std::io::stdout().write_all(&script);
+    Ok(Exit::Done)
+}
+
+/// Writes a page for each command.
+pub(crate) fn man(options: &ManOptions) -> anyhow::Result<Exit> {
+    let dir = &options.dir;
+    std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    let mut pages = Vec::new();
+    write_man_pages(arguments::definition(), "plurix", dir, &mut pages)?;
+    let pages = pages
+        .iter()
+        .map(|page| page.display().to_string())
+        .collect();
+    output::print_result(options.json, &ManOutput { pages }, |ManOutput { pages }| {
+        output::print_line(format_args!("{} pages in {}", pages.len(), dir.display()));
+    })
+}
+
+/// Writes the page of a command, and those of its subcommands.
+fn write_man_pages(
+    command: Command,
+    name: &str,
+    dir: &Path,
+    pages: &mut Vec<PathBuf>,
+) -> anyhow::Result<()> {
+    for sub in command.get_subcommands() {
+        write_man_pages(
+            sub.clone(),
+            &format!("{name}-{}", sub.get_name()),
+            dir,
+            pages,
+        )?;
+    }
+    // A command lives as long as the process, and so may its name.
+    let title: &'static str = Box::leak(name.to_owned().into_boxed_str());
+    let path = dir.join(format!("{name}.1"));
+    let mut text = Vec::new();
+    clap_mangen::Man::new(command.name(title)).render(&mut text)?;
+    std::fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
+    pages.push(path);
+    Ok(())
+}

@@ -1,0 +1,246 @@
+//! Draws the strikes of a seed: the same ones on every machine, whatever happens in the run.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use plurix_apps::bank::SplitMix64;
+use serde::Serialize;
+
+use crate::run::kill_spec::MemberId;
+
+/// Of a hundred strikes, how many are of each kind; the others hit one process.
+const TWO_WEIGHT: u64 = 12;
+const ALL_WEIGHT: u64 = 8;
+const REPEATED_WEIGHT: u64 = 20;
+const PAUSE_WEIGHT: u64 = 8;
+const STALL_WEIGHT: u64 = 5;
+const HANG_WEIGHT: u64 = 5;
+/// Length of a pause, in percent of the failure timeout.
+const PAUSE_PERCENT: Range<u64> = 1..50;
+/// Length of a stall. The supervisor soon kills a process that was declared failed, so a stall ends
+/// around that moment: the process may resume just before its removal, or after it.
+const STALL_PERCENT: Range<u64> = 90..130;
+/// A successor that is killed while it comes back is so old at most. A station is back after a few
+/// milliseconds; a page server takes longer the longer its log is.
+const STATION_REPEAT_DELAY_MAX: Duration = Duration::from_millis(5);
+const SERVER_REPEAT_DELAY_MAX: Duration = Duration::from_millis(50);
+
+/// Whom a strike hits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(in crate::run) enum FaultKind {
+    /// Whom the user has named with `--kill`.
+    Planned,
+    /// One process.
+    One,
+    /// Two processes at the same time.
+    Two,
+    /// All processes at the same time.
+    All,
+    /// One process, and then its successor.
+    Repeated,
+    /// SIGSTOP, and SIGCONT well within the failure timeout.
+    Pause,
+    /// SIGSTOP, and SIGCONT at about the failure timeout or later.
+    Stall,
+    /// SIGSTOP without SIGCONT.
+    Hang,
+}
+
+impl FaultKind {
+    /// As a word in a table.
+    pub(in crate::run) fn name(self) -> &'static str {
+        match self {
+            Self::Planned => "plan",
+            Self::One => "one",
+            Self::Two => "two",
+            Self::All => "all",
+            Self::Repeated => "again",
+            Self::Pause => "pause",
+            Self::Stall => "stall",
+            Self::Hang => "hang",
+        }
+    }
+
+    /// Whether the victim is stopped instead of killed, so that its connections stay open.
+    pub(in crate::run) fn uses_sigstop(self) -> bool {
+        matches!(self, Self::Pause | Self::Stall | Self::Hang)
+    }
+}
+
+/// What happens in one period.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::run) struct Fault {
+    /// After the program was set up.
+    pub(in crate::run) at: Duration,
+    pub(in crate::run) kind: FaultKind,
+    pub(in crate::run) victims: Vec<MemberId>,
+    /// The successor of the first victim is killed so long after it was started.
+    pub(in crate::run) repeat_after: Option<Duration>,
+    /// A stopped victim is resumed after this percentage of the failure timeout.
+    pub(in crate::run) resume_percent: Option<u32>,
+}
+
+/// The strikes, one after the other.
+#[derive(Debug)]
+pub(super) struct FaultGenerator {
+    rng: SplitMix64,
+    interval: Duration,
+    /// When the next period begins.
+    next_start: Duration,
+    end: Duration,
+    stations: u32,
+    servers: u32,
+}
+
+impl FaultGenerator {
+    pub(super) fn new(
+        seed: u64,
+        interval: Duration,
+        duration: Duration,
+        (stations, servers): (u32, u32),
+    ) -> Self {
+        Self {
+            rng: SplitMix64::new(seed),
+            interval,
+            next_start: Duration::ZERO,
+            end: duration,
+            stations,
+            servers,
+        }
+    }
+
+    fn random_below(&mut self, limit: Duration) -> Duration {
+        let nanos = u64::try_from(limit.as_nanos()).unwrap_or(u64::MAX);
+        Duration::from_nanos(self.rng.next_below(nanos.max(1)))
+    }
+
+    /// Any process, the page servers included, each as likely as the others.
+    fn victim(&mut self) -> MemberId {
+        let all = u64::from(self.stations) + u64::from(self.servers);
+        match self.rng.next_below(all) as u32 {
+            0 if self.servers == 1 => MemberId::Server(0),
+            number if number < self.servers => MemberId::Server(number + 1),
+            number => MemberId::Station(number - self.servers + 1),
+        }
+    }
+
+    fn servers(&self) -> impl Iterator<Item = MemberId> + use<> {
+        let numbers = match self.servers {
+            1 => 0..1,
+            count => 1..count + 1,
+        };
+        numbers.map(MemberId::Server)
+    }
+
+    fn victims(&mut self, kind: FaultKind) -> Vec<MemberId> {
+        let first = self.victim();
+        match kind {
+            FaultKind::All => {
+                let stations = (1..=self.stations).map(MemberId::Station);
+                self.servers().chain(stations).collect()
+            }
+            FaultKind::Two => loop {
+                let second = self.victim();
+                if second != first {
+                    break vec![first, second];
+                }
+            },
+            _ => vec![first],
+        }
+    }
+}
+
+impl Iterator for FaultGenerator {
+    type Item = Fault;
+
+    fn next(&mut self) -> Option<Fault> {
+        let begin = self.next_start;
+        self.next_start = begin.checked_add(self.interval)?;
+        if self.next_start > self.end {
+            return None;
+        }
+        let at = begin + self.random_below(self.interval);
+        let kind = match self.rng.next_below(100) {
+            ..TWO_WEIGHT => FaultKind::Two,
+            roll if roll < TWO_WEIGHT + ALL_WEIGHT => FaultKind::All,
+            roll if roll < TWO_WEIGHT + ALL_WEIGHT + REPEATED_WEIGHT => FaultKind::Repeated,
+            roll if roll >= 100 - PAUSE_WEIGHT => FaultKind::Pause,
+            roll if roll >= 100 - PAUSE_WEIGHT - STALL_WEIGHT => FaultKind::Stall,
+            roll if roll >= 100 - PAUSE_WEIGHT - STALL_WEIGHT - HANG_WEIGHT => FaultKind::Hang,
+            _ => FaultKind::One,
+        };
+        let victims = self.victims(kind);
+        let repeat_after = self.random_below(match victims[0] {
+            MemberId::Server(_) => SERVER_REPEAT_DELAY_MAX,
+            MemberId::Station(_) => STATION_REPEAT_DELAY_MAX,
+        });
+        let percents = match kind {
+            FaultKind::Pause => Some(PAUSE_PERCENT),
+            FaultKind::Stall => Some(STALL_PERCENT),
+            _ => None,
+        };
+        let resume_percent =
+            percents.map(|it| (it.start + self.rng.next_below(it.end - it.start)) as u32);
+        Some(Fault {
+            resume_percent,
+            at,
+            kind,
+            victims,
+            repeat_after: (kind == FaultKind::Repeated).then_some(repeat_after),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use super::*;
+
+    fn faults(seed: u64) -> Vec<Fault> {
+        let ms = Duration::from_millis;
+        FaultGenerator::new(seed, ms(100), ms(100_050), (3, 1)).collect()
+    }
+
+    #[test]
+    fn one_fault_is_generated_per_complete_interval() {
+        let faults = faults(7);
+        assert_eq!(faults.len(), 1000);
+        for (index, fault) in (0u32..).zip(&faults) {
+            let begin = Duration::from_millis(100) * index;
+            assert!((begin..begin + Duration::from_millis(100)).contains(&fault.at));
+        }
+    }
+
+    #[test]
+    fn schedule_depends_only_on_the_seed() {
+        assert_eq!(faults(7), faults(7));
+        assert_ne!(faults(7), faults(8));
+    }
+
+    #[test]
+    fn schedule_covers_every_kind_and_every_process() {
+        let mut kinds = BTreeMap::new();
+        let mut hit = BTreeSet::new();
+        for fault in faults(7) {
+            *kinds.entry(fault.kind).or_insert(0) += 1;
+            let victims: BTreeSet<_> = fault.victims.iter().copied().collect();
+            let expected = match fault.kind {
+                FaultKind::All => 4,
+                FaultKind::Two => 2,
+                _ => 1,
+            };
+            assert_eq!((victims.len(), fault.victims.len()), (expected, expected));
+            assert_eq!(
+                fault.repeat_after.is_some(),
+                fault.kind == FaultKind::Repeated
+            );
+            if expected == 1 {
+                hit.extend(victims);
+            }
+        }
+        assert_eq!((kinds.len(), hit.len()), (7, 4), "{kinds:?}");
+        assert!(kinds[&FaultKind::All] > 40 && kinds[&FaultKind::One] > 350);
+    }
+}

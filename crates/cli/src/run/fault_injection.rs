@@ -1,0 +1,139 @@
+//! Fault injection by the supervisor: planned kills, the kills and stops of `--chaos`, and kills of
+//! processes that are just restarting.
+
+use std::time::Instant;
+
+use rustix::process::Signal;
+
+use super::chaos::FaultKind;
+use super::chaos_report::ChaosReport;
+use super::kill_spec::{MemberId, Victim};
+use super::recovery_times::FaultRecord;
+use super::supervisor::Supervisor;
+
+/// A process that was stopped with SIGSTOP, and has been neither resumed nor replaced.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct StoppedProcess {
+    member: MemberId,
+    attempt: u32,
+    resume_at: Option<Instant>,
+}
+
+impl Supervisor {
+    /// Kills whoever is due.
+    pub(super) fn inject_due_faults(&mut self) {
+        let now = Instant::now();
+        let Some(since) = self.since_set_up(now) else {
+            return;
+        };
+        self.resume_due(now);
+        while let Some(victim) = self.kill_schedule.take_due(since) {
+            let member = match victim {
+                Victim::Member(member) => member,
+                Victim::Leader => self.leader.unwrap_or(MemberId::Server(0)),
+            };
+            self.inject(member, FaultKind::Planned, None);
+        }
+        while let Some(fault) = self.chaos.as_mut().and_then(|chaos| chaos.take_due(since)) {
+            // Stopping all processes would look like a suspended job, which is never recovered.
+            let kind = if fault.kind.uses_sigstop() && self.stopped.is_some() {
+                FaultKind::One
+            } else {
+                fault.kind
+            };
+            let timeout = self.options.settings.failure_timeout();
+            let resume_at = fault.resume_percent.map(|it| now + timeout * it / 100);
+            for member in &fault.victims {
+                self.inject(*member, kind, resume_at);
+            }
+            if let (Some(after), Some(first)) = (fault.repeat_after, fault.victims.first()) {
+                self.slots.entry(*first).or_default().kill_next_after = Some(after);
+            }
+        }
+        let is_due = |(at, _): &mut (Instant, MemberId)| *at <= now;
+        let repeats: Vec<_> = self.repeat_kills.extract_if(.., is_due).collect();
+        for (_, member) in repeats {
+            self.inject(member, FaultKind::Repeated, None);
+        }
+        if let Some(probe) = &self.probe {
+            probe.set_fast(self.faults.any_recovering(now));
+        }
+    }
+
+    /// Resumes the stopped process if that is due, or forgets it if it has been replaced.
+    fn resume_due(&mut self, now: Instant) {
+        let Some(stopped) = self.stopped else {
+            return;
+        };
+        let slot = self.slots.entry(stopped.member).or_default();
+        match slot
+            .process
+            .as_ref()
+            .filter(|it| it.attempt == stopped.attempt)
+        {
+            Some(process) if stopped.resume_at.is_some_and(|at| at <= now) => {
+                process.signal(Signal::CONT);
+                self.faults.on_resumed(process.pid(), now);
+            }
+            Some(_) => return,
+            None => {}
+        }
+        self.stopped = None;
+    }
+
+    /// Kills the process of `member`, or stops it until `resume_at` if the strike is silent.
+    fn inject(&mut self, member: MemberId, kind: FaultKind, resume_at: Option<Instant>) {
+        let at = Instant::now();
+        let since = self.since_set_up(at).unwrap_or_default();
+        let term = self.server.as_ref().map_or(0, |server| server.term);
+        let is_leader = self.options.page_servers == 1 || self.leader == Some(member);
+        let slot = self.slots.entry(member).or_default();
+        let state = slot.state(member, is_leader);
+        let Some(process) = &slot.process else {
+            return;
+        };
+        // Who is dying already cannot be killed once more.
+        if slot.is_killed {
+            return;
+        }
+        if kind.uses_sigstop() {
+            process.signal(Signal::STOP);
+            let attempt = process.attempt;
+            self.stopped = Some(StoppedProcess {
+                member,
+                attempt,
+                resume_at,
+            });
+        } else {
+            process.signal(Signal::KILL);
+            slot.is_killed = true;
+        }
+        let pid = process.pid();
+        let record = FaultRecord::new(at, since.as_secs_f64(), (member, pid), kind, state, term);
+        self.recorder.fault_injected(at, &record);
+        self.faults.push(record);
+    }
+
+    /// The next kill, as far as it is known.
+    pub(super) fn until_next_fault(&self, now: Instant) -> Option<std::time::Duration> {
+        let since = self.since_set_up(now)?;
+        let chaos = self
+            .chaos
+            .as_ref()
+            .and_then(super::chaos::ChaosSchedule::next_due);
+        let planned = [self.kill_schedule.next_due(), chaos].into_iter().flatten();
+        let planned = planned.map(|at| at.saturating_sub(since));
+        let repeats = self.repeat_kills.iter();
+        let resume = self.stopped.and_then(|stopped| stopped.resume_at);
+        let later = repeats.map(|(at, _)| *at).chain(resume);
+        planned
+            .chain(later.map(|at| at.saturating_duration_since(now)))
+            .min()
+    }
+
+    /// What chaos has come to, if there was any.
+    pub(super) fn chaos_report(&self) -> Option<ChaosReport> {
+        let chaos = self.chaos.as_ref()?;
+        Some(ChaosReport::new(chaos, self.faults.all()))
+    }
+}

@@ -1,0 +1,333 @@
+//! The processes that were killed or stopped on purpose, and how each fault healed.
+//!
+//! ```text
+//!   kill ──────► its successor is back ──────► the successor's first commit
+//!     └───────────────► anybody's first commit after the kill
+//! ```
+//!
+//! That somebody is back is said by the process itself. Commits are seen by the [probe](super::probe),
+//! which asks the leader: a first commit is a little earlier than the time noted here, by one pause
+//! of the probe and one question.
+
+use std::time::{Duration, Instant};
+
+use plurix::Status;
+use serde::Serialize;
+
+use super::chaos::FaultKind;
+use super::kill_spec::MemberId;
+use crate::ready::Ready;
+
+/// A successor that has not committed so long after it was back has nothing to do.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The leader is asked eagerly for so long at most.
+const MAX_TRACKING_TIME: Duration = Duration::from_secs(20);
+
+/// What a process was doing when it was killed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum MemberState {
+    /// A station, a member.
+    Working,
+    /// A page server that leads.
+    Leading,
+    /// One of several page servers that does not.
+    Following,
+    /// It was the first of its place, and not ready yet.
+    Starting,
+    /// It came after one that died, and was not ready yet.
+    Recovering,
+}
+
+/// One kill or stop. Names end in their units; a time that was not seen before the run was over is absent.
+#[derive(Debug, Clone, Serialize)]
+pub(super) struct FaultRecord {
+    /// Since the program was set up.
+    pub(super) at_s: f64,
+    pub(super) kind: FaultKind,
+    #[serde(serialize_with = "super::stats::as_text")]
+    pub(super) member: MemberId,
+    pub(super) pid: i32,
+    pub(super) state: MemberState,
+    /// From SIGSTOP until SIGCONT; absent if the process was killed instead.
+    pub(super) resumed_after_ms: Option<f64>,
+    /// From the kill until a successor said that it is a member, or that it leads.
+    pub(super) ready_after_ms: Option<f64>,
+    /// From the kill until anybody's commit after it was seen.
+    pub(super) any_commit_after_ms: Option<f64>,
+    /// From the kill until the first commit of a successor was seen; absent for a page server, and
+    /// for a successor that finds no work.
+    pub(super) own_commit_after_ms: Option<f64>,
+    pub(super) term_before: u64,
+    /// When the successor was back.
+    pub(super) term_after: Option<u64>,
+    /// By a page server that came back.
+    pub(super) records_replayed: Option<u64>,
+    pub(super) replay_ms: Option<f64>,
+    /// Answered commits were lost, so a new generation has begun; of a page server that came back.
+    pub(super) rolled_back: Option<bool>,
+    #[serde(skip)]
+    tracking: RecoveryTracking,
+}
+
+/// What must be known to see a kill heal.
+#[derive(Debug, Clone)]
+struct RecoveryTracking {
+    at: Instant,
+    ready_at: Option<Instant>,
+    /// The newest commit when the leader was first asked after the kill, if its term is the same.
+    baseline_commit: Option<u64>,
+    /// The successor's.
+    incarnation: Option<u64>,
+    /// The victim was resumed and then struck again, so its next restart belongs to that strike.
+    is_superseded: bool,
+}
+
+impl FaultRecord {
+    pub(super) fn new(
+        at: Instant,
+        at_s: f64,
+        (member, pid): (MemberId, i32),
+        kind: FaultKind,
+        state: MemberState,
+        term: u64,
+    ) -> Self {
+        Self {
+            at_s,
+            kind,
+            member,
+            pid,
+            state,
+            resumed_after_ms: None,
+            ready_after_ms: None,
+            any_commit_after_ms: None,
+            own_commit_after_ms: None,
+            term_before: term,
+            term_after: None,
+            records_replayed: None,
+            replay_ms: None,
+            rolled_back: None,
+            tracking: RecoveryTracking {
+                at,
+                ready_at: None,
+                baseline_commit: None,
+                incarnation: None,
+                is_superseded: false,
+            },
+        }
+    }
+
+    fn after_ms(&self, at: Instant) -> f64 {
+        at.saturating_duration_since(self.tracking.at).as_secs_f64() * 1e3
+    }
+
+    fn on_ready(&mut self, at: Instant, ready: &Ready, term: u64) {
+        if at < self.tracking.at {
+            return; // The victim itself had just become ready.
+        }
+        // A resumed process may report that it has joined again, but its own first report is no recovery.
+        let is_first_report = matches!(self.state, MemberState::Starting | MemberState::Recovering);
+        if self.tracking.is_superseded || (self.resumed_after_ms.is_some() && is_first_report) {
+            return;
+        }
+        if self.tracking.ready_at.is_none() {
+            self.tracking.ready_at = Some(at);
+            self.ready_after_ms = Some(self.after_ms(at));
+            self.term_after = Some(term);
+        }
+        match ready {
+            Ready::Station(station) => self.tracking.incarnation = Some(station.incarnation),
+            Ready::PageServer(server) if self.records_replayed.is_none() => {
+                self.records_replayed = Some(server.records);
+                self.replay_ms = Some(server.replay_ms);
+                self.rolled_back = Some(server.rolled_back);
+            }
+            Ready::PageServer(_) => {}
+        }
+    }
+
+    fn status(&mut self, requested_at: Instant, at: Instant, status: &Status) {
+        // What was asked before the kill says nothing of the time after it.
+        if requested_at < self.tracking.at {
+            return;
+        }
+        if self.any_commit_after_ms.is_none() {
+            let is_seen = if status.term > self.term_before {
+                status.commits > 0
+            } else {
+                status.commit > *self.tracking.baseline_commit.get_or_insert(status.commit)
+            };
+            self.any_commit_after_ms = is_seen.then(|| self.after_ms(at));
+        }
+        if self.own_commit_after_ms.is_none()
+            && let Some(incarnation) = self.tracking.incarnation
+        {
+            let mut stations = status.stations.iter();
+            let own = stations.find(|station| station.incarnation == incarnation);
+            let is_seen = own.is_some_and(|station| station.commits > 0);
+            self.own_commit_after_ms = is_seen.then(|| self.after_ms(at));
+        }
+    }
+
+    /// Whether something of it may still be seen at `now`.
+    fn is_recovering(&self, now: Instant) -> bool {
+        if self.resumed_after_ms.is_some() && self.tracking.ready_at.is_none() {
+            // It may never need a successor.
+            return self.any_commit_after_ms.is_none()
+                && now < self.tracking.at + MAX_TRACKING_TIME;
+        }
+        let is_own_due = match (
+            self.member,
+            self.own_commit_after_ms,
+            self.tracking.ready_at,
+        ) {
+            (MemberId::Server(_), ..) | (_, Some(_), _) => false,
+            (MemberId::Station(_), None, Some(ready_at)) => now < ready_at + IDLE_TIMEOUT,
+            (MemberId::Station(_), None, None) => true,
+        };
+        let is_open = self.ready_after_ms.is_none() || self.any_commit_after_ms.is_none();
+        (is_own_due || is_open) && now < self.tracking.at + MAX_TRACKING_TIME
+    }
+}
+
+/// All kills of a run, in their order.
+#[derive(Debug, Default)]
+pub(super) struct FaultLog {
+    records: Vec<FaultRecord>,
+    /// Earlier ones have healed.
+    first_unrecovered: usize,
+}
+
+impl FaultLog {
+    pub(super) fn all(&self) -> &[FaultRecord] {
+        &self.records
+    }
+
+    pub(super) fn push(&mut self, fault: FaultRecord) {
+        for earlier in &mut self.records[self.first_unrecovered..] {
+            earlier.tracking.is_superseded |=
+                earlier.member == fault.member && earlier.resumed_after_ms.is_some();
+        }
+        self.records.push(fault);
+    }
+
+    /// The stopped process `pid` was sent SIGCONT.
+    pub(super) fn on_resumed(&mut self, pid: i32, at: Instant) {
+        let last = self.records.iter_mut().rfind(|fault| fault.pid == pid);
+        if let Some(fault) = last.filter(|fault| fault.kind.uses_sigstop()) {
+            fault.resumed_after_ms = Some(fault.after_ms(at));
+        }
+    }
+
+    /// A successor of `member` is ready, in this term.
+    pub(super) fn on_ready(&mut self, member: MemberId, at: Instant, ready: &Ready, term: u64) {
+        let open = self.records[self.first_unrecovered..].iter_mut();
+        let of_member = open.filter(|fault| fault.member == member);
+        of_member.for_each(|fault| fault.on_ready(at, ready, term));
+    }
+
+    /// The leader has answered.
+    pub(super) fn status(&mut self, requested_at: Instant, at: Instant, status: &Status) {
+        let open = self.records[self.first_unrecovered..].iter_mut();
+        open.for_each(|fault| fault.status(requested_at, at, status));
+    }
+
+    /// Whether a kill still heals at `now`.
+    pub(super) fn any_recovering(&mut self, now: Instant) -> bool {
+        let open = &self.records[self.first_unrecovered..];
+        match open.iter().position(|fault| fault.is_recovering(now)) {
+            Some(ahead) => {
+                self.first_unrecovered += ahead;
+                true
+            }
+            None => {
+                self.first_unrecovered = self.records.len();
+                false
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plurix::StationStatus;
+
+    use super::*;
+    use crate::ready::StationReady;
+
+    fn status(term: u64, commit: u64, commits: u64, replacement_commits: u64) -> Status {
+        let mut status = Status::default();
+        (status.term, status.commit, status.commits) = (term, commit, commits);
+        let mut station = StationStatus::default();
+        (station.incarnation, station.commits) = (9, replacement_commits);
+        status.stations = vec![station];
+        status
+    }
+
+    fn killed(member: MemberId, at: Instant) -> FaultLog {
+        let mut faults = FaultLog::default();
+        let state = MemberState::Working;
+        faults.push(FaultRecord::new(
+            at,
+            1.0,
+            (member, 7),
+            FaultKind::One,
+            state,
+            1,
+        ));
+        faults
+    }
+
+    #[test]
+    fn first_commit_after_station_fault_is_newer_than_baseline() {
+        let begin = Instant::now();
+        let at = |ms| begin + Duration::from_millis(ms);
+        let mut faults = killed(MemberId::Station(1), at(10));
+        faults.status(at(9), at(11), &status(1, 99, 99, 0));
+        for (ms, commit) in [(11, 100), (12, 100), (13, 101), (14, 102)] {
+            assert_eq!(faults.all()[0].any_commit_after_ms, None);
+            faults.status(at(ms), at(ms + 1), &status(1, commit, commit, 0));
+            if ms == 13 {
+                break;
+            }
+        }
+        assert_eq!(faults.all()[0].any_commit_after_ms, Some(4.0));
+    }
+
+    #[test]
+    fn first_commit_after_server_fault_is_in_next_term() {
+        let begin = Instant::now();
+        let at = |ms| begin + Duration::from_millis(ms);
+        let mut faults = killed(MemberId::Server(0), at(0));
+        faults.status(at(20), at(21), &status(2, 100, 0, 0));
+        assert_eq!(faults.all()[0].any_commit_after_ms, None);
+        faults.status(at(22), at(23), &status(2, 101, 1, 0));
+        assert_eq!(faults.all()[0].any_commit_after_ms, Some(23.0));
+    }
+
+    #[test]
+    fn station_has_recovered_when_it_commits_or_stays_idle() {
+        let begin = Instant::now();
+        let at = |ms| begin + Duration::from_millis(ms);
+        let member = MemberId::Station(1);
+        for (commits, expected) in [(1, Some(14.0)), (0, None)] {
+            let mut faults = killed(member, at(0));
+            faults.status(at(1), at(2), &status(1, 100, 100, 0));
+            faults.status(at(2), at(3), &status(1, 101, 101, 0));
+            assert!(faults.any_recovering(at(3)));
+            let (station, incarnation) = (1, 9);
+            let ready = Ready::Station(StationReady {
+                station,
+                incarnation,
+            });
+            faults.on_ready(member, begin - Duration::from_millis(1), &ready, 1);
+            assert_eq!(faults.all()[0].ready_after_ms, None, "that was the victim");
+            faults.on_ready(member, at(12), &ready, 1);
+            faults.status(at(13), at(14), &status(1, 102, 102, commits));
+            assert_eq!(faults.all()[0].ready_after_ms, Some(12.0));
+            assert_eq!(faults.all()[0].own_commit_after_ms, expected);
+            assert_eq!(faults.any_recovering(at(100)), commits == 0);
+            assert!(!faults.any_recovering(at(600)));
+        }
+    }
+}

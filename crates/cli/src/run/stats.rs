@@ -1,0 +1,158 @@
+//! What happened to the processes of a run, and what the leader said of conflicts and checkpoints.
+
+use plurix::Status;
+use serde::Serialize;
+
+use super::checkpoint_stats::CheckpointTotals;
+use super::kill_spec::MemberId;
+
+/// One process that died, and when its successor was back.
+#[derive(Debug, Clone, Serialize)]
+pub(super) struct Failure {
+    #[serde(serialize_with = "as_text")]
+    pub(super) member: MemberId,
+    /// In seconds since the program was set up; absent if it was not yet.
+    pub(super) at_s: Option<f64>,
+    pub(super) cause: String,
+    /// From the death to the successor being a member, in milliseconds; absent if the run was over
+    /// before.
+    pub(super) ready_after_ms: Option<f64>,
+    /// The successor's, of a station.
+    pub(super) incarnation: Option<u64>,
+}
+
+pub(super) fn as_text<S: serde::Serializer>(
+    member: &MemberId,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(member)
+}
+
+/// Of times that were seen.
+#[derive(Debug, PartialEq, Serialize)]
+pub(super) struct TimePercentiles {
+    pub(super) p50_ms: f64,
+    pub(super) p99_ms: f64,
+    pub(super) max_ms: f64,
+}
+
+impl TimePercentiles {
+    /// By nearest rank.
+    pub(super) fn of(times: impl Iterator<Item = Option<f64>>) -> Option<Self> {
+        let mut times: Vec<f64> = times.flatten().collect();
+        times.sort_by(f64::total_cmp);
+        let last = times.len().checked_sub(1)?;
+        let rank = |percent: usize| times[(times.len() * percent).div_ceil(100).max(1) - 1];
+        Some(Self {
+            p50_ms: rank(50),
+            p99_ms: rank(99),
+            max_ms: times[last],
+        })
+    }
+}
+
+/// Deaths, checkpoints and conflicts.
+#[derive(Debug, Default)]
+pub(super) struct RunStats {
+    pub(super) failures: Vec<Failure>,
+    pub(super) checkpoints: CheckpointTotals,
+    /// The cluster's id, from the latest status or page server.
+    pub(super) cluster: String,
+    /// Of earlier terms, as far as they were asked.
+    earlier_conflicts: u64,
+    term: u64,
+    /// Of this term.
+    conflicts: u64,
+}
+
+impl RunStats {
+    /// A leader counts from the beginning of its term.
+    pub(super) fn status(&mut self, status: &Status) {
+        self.cluster.clone_from(&status.cluster);
+        if status.term != self.term {
+            self.earlier_conflicts += self.conflicts;
+            self.term = status.term;
+        }
+        self.conflicts = status.conflicts;
+    }
+
+    pub(super) fn conflicts(&self) -> u64 {
+        self.earlier_conflicts + self.conflicts
+    }
+
+    /// How often `member` was started again.
+    pub(super) fn restarts(&self, member: MemberId) -> usize {
+        let is_restart =
+            |failure: &&Failure| failure.member == member && failure.ready_after_ms.is_some();
+        self.failures.iter().filter(is_restart).count()
+    }
+
+    /// All of them.
+    pub(super) fn restarts_total(&self) -> usize {
+        let has_recovered = |failure: &&Failure| failure.ready_after_ms.is_some();
+        self.failures.iter().filter(has_recovered).count()
+    }
+
+    /// The times of recovery; `None` if there was none.
+    pub(super) fn recovery(&self) -> Option<TimePercentiles> {
+        TimePercentiles::of(self.failures.iter().map(|failure| failure.ready_after_ms))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn station_failure(member: MemberId, ready_after_ms: Option<f64>) -> Failure {
+        Failure {
+            member,
+            at_s: None,
+            cause: String::new(),
+            ready_after_ms,
+            incarnation: None,
+        }
+    }
+
+    #[test]
+    fn conflicts_of_all_terms_are_added_up() {
+        let mut stats = RunStats::default();
+        for (term, conflicts) in [(1, 5), (1, 7), (2, 0), (2, 3)] {
+            let mut status = Status::default();
+            (status.term, status.conflicts) = (term, conflicts);
+            stats.status(&status);
+        }
+        assert_eq!(stats.conflicts(), 10);
+    }
+
+    #[test]
+    fn percentiles_ignore_missing_times() {
+        assert_eq!(TimePercentiles::of([None, None].into_iter()), None);
+        let ranks = |last: u32| {
+            let times = (1..=last).rev().map(|time| Some(f64::from(time)));
+            let percentiles = TimePercentiles::of(times.chain([None])).unwrap();
+            (percentiles.p50_ms, percentiles.p99_ms, percentiles.max_ms)
+        };
+        assert_eq!(ranks(200), (100.0, 198.0, 200.0));
+        assert_eq!(ranks(1), (1.0, 1.0, 1.0));
+    }
+
+    #[test]
+    fn only_recovered_failures_count_as_restarts() {
+        let mut stats = RunStats::default();
+        assert_eq!(stats.recovery(), None);
+        for ready_after in [Some(9.0), Some(5.0), None, Some(7.0)] {
+            stats
+                .failures
+                .push(station_failure(MemberId::Station(2), ready_after));
+        }
+        let recovery = stats.recovery().unwrap();
+        assert_eq!((recovery.p50_ms, recovery.max_ms), (7.0, 9.0));
+        assert_eq!(
+            (
+                stats.restarts(MemberId::Station(2)),
+                stats.restarts(MemberId::Server(0))
+            ),
+            (3, 0)
+        );
+    }
+}

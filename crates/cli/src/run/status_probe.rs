@@ -1,0 +1,117 @@
+//! Polls the leader's status. The supervisor learns from it which stations the cluster has declared
+//! failed, why a run stalls, and when commits resume after a kill. The probe is not a member: each
+//! request uses a new connection and changes nothing in the heap.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::mpsc::Sender;
+use std::thread::{JoinHandle, park_timeout, sleep};
+use std::time::{Duration, Instant};
+
+use plurix::Status;
+use plurix::net::{Address, Credentials};
+
+use super::event::Event;
+
+/// The pause between two questions while something heals, which is how exactly the first commit is
+/// known. A question takes the leader a tenth of that.
+pub(super) const FAST_PERIOD: Duration = Duration::from_millis(1);
+/// Interval between requests to a page server on this machine.
+pub(super) const LOCAL_PERIOD: Duration = Duration::from_millis(100);
+
+const NORMAL: u8 = 0;
+const FAST: u8 = 1;
+const STOPPED: u8 = 2;
+
+/// The thread that asks.
+#[derive(Debug)]
+pub(super) struct Probe {
+    mode: Arc<AtomicU8>,
+    thread: JoinHandle<()>,
+}
+
+impl Probe {
+    /// Starts a thread that requests the status every `period`.
+    pub(super) fn spawn(
+        address: Address,
+        credentials: Credentials,
+        period: Duration,
+        events: Sender<Event>,
+    ) -> io::Result<Self> {
+        let mode = Arc::new(AtomicU8::new(NORMAL));
+        let thread_mode = Arc::clone(&mode);
+        let thread = std::thread::Builder::new()
+            .name("plurix-probe".to_owned())
+            .spawn(move || poll_loop(address, &credentials, period, &events, &thread_mode))?;
+        Ok(Self { mode, thread })
+    }
+
+    /// Whether something heals now.
+    pub(super) fn set_fast(&self, is_fast: bool) {
+        let mode = if is_fast { FAST } else { NORMAL };
+        if self.mode.swap(mode, Ordering::Relaxed) != mode && is_fast {
+            self.thread.thread().unpark();
+        }
+    }
+
+    /// Requests the status now instead of at the end of the period.
+    pub(super) fn poll_now(&self) {
+        self.thread.thread().unpark();
+    }
+
+    /// No more questions; one that is being asked is not waited for.
+    pub(super) fn stop(&self) {
+        self.mode.store(STOPPED, Ordering::Relaxed);
+        self.thread.thread().unpark();
+    }
+}
+
+fn poll_loop(
+    mut address: Address,
+    credentials: &Credentials,
+    period: Duration,
+    events: &Sender<Event>,
+    mode: &AtomicU8,
+) {
+    loop {
+        let requested_at = Instant::now();
+        let event = match plurix::status(&address, credentials) {
+            Ok(status) => {
+                address = leader_first(address, &status);
+                let (at, status) = (Instant::now(), Box::new(status));
+                Event::Probe {
+                    requested_at,
+                    at,
+                    status,
+                }
+            }
+            Err(error) => Event::ProbeFailed(error.to_string()),
+        };
+        if events.send(event).is_err() {
+            return;
+        }
+        match mode.load(Ordering::Relaxed) {
+            STOPPED => return,
+            FAST => sleep(FAST_PERIOD),
+            _ => park_timeout(period),
+        }
+    }
+}
+
+/// Orders the page servers so that a new connection does not first time out on a failed one.
+pub(super) fn leader_first(address: Address, status: &Status) -> Address {
+    let Address::Any(mut servers) = address else {
+        return address;
+    };
+    servers.sort_by_cached_key(|server| {
+        let address = server.to_string();
+        let known = status.servers.iter().find(|it| it.address == address);
+        match known.map(|it| it.role.as_str()) {
+            Some("leader") => 0,
+            Some("lost") => 2,
+            _ => 1,
+        }
+    });
+    Address::Any(servers)
+}

@@ -1,0 +1,88 @@
+//! `plurix activities`: what waits to be run, who runs what, and what has failed.
+
+use clap::Args;
+use plurix::task::{TaskInfo, TaskState};
+use serde::Serialize;
+
+use crate::observer::InspectArgs;
+use crate::{Exit, output, table};
+
+const EXAMPLES: &str = "\
+Examples:
+  plurix activities 127.0.0.1:7700
+  plurix activities node-1:7700 --limit 1000 --json | jq '.list[] | select(.state == \"failed\")'
+
+The heap knows no clock: since when an activity is claimed is shown as a number of commits.";
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    state: InspectArgs,
+    /// So many at most of those that wait, of those that run, and of those that failed.
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    limit: usize,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct Output {
+    pending: u64,
+    claimed: u64,
+    completed: u64,
+    failed: u64,
+    /// The newest commit that was looked at.
+    commit: u64,
+    list: Vec<TaskInfo>,
+}
+
+pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
+    let mut station = options.state.join_observer()?;
+    let counts = station.task_counts()?;
+    let output = Output {
+        pending: counts.pending,
+        claimed: counts.claimed,
+        completed: counts.completed,
+        failed: counts.failed,
+        list: station.list_tasks(options.limit)?,
+        commit: station.snapshot().0,
+    };
+    output::print_result(options.json, &output, print_text)
+}
+
+fn print_text(output: &Output) {
+    output::print_line(format_args!(
+        "{} wait, {} are being run, {} are done, {} have failed",
+        output.pending, output.claimed, output.completed, output.failed
+    ));
+    if output.list.is_empty() {
+        return;
+    }
+    let rows = output.list.iter().map(|task| {
+        let (state, claims, details) = match &task.state {
+            TaskState::Pending { claims } => ("waits", claims.to_string(), String::new()),
+            TaskState::Claimed {
+                incarnation,
+                is_alive,
+                since,
+                claims,
+            } => {
+                let state = if *is_alive { "runs" } else { "orphan" };
+                let details = match since {
+                    0 => format!("by i{incarnation}"),
+                    _ => {
+                        let ago = output.commit.saturating_sub(*since);
+                        format!("by i{incarnation} since commit {since}, {ago} commits ago")
+                    }
+                };
+                (state, claims.to_string(), details)
+            }
+            TaskState::Failed { reason } => ("failed", String::new(), reason.clone()),
+            _ => ("other", String::new(), String::new()),
+        };
+        vec![task.name.clone(), state.to_owned(), claims, details]
+    });
+    table::print("name|state|claims|about", rows);
+}

@@ -1,0 +1,175 @@
+//! The heap and its stations as lines of text.
+
+use std::time::Duration;
+
+use super::heap_stats::{HeapView, Rates, StationRow};
+use super::team_table::{Line, LineKind};
+use crate::table;
+use crate::units::{format_bytes, format_count, format_duration};
+
+const UNKNOWN: &str = "-";
+const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+
+const COLUMNS: &str = "station|state|link|commits/s|conflicts/s|restarts/s|reads/s|misses/s|bytes/s|waits|\
+                    cache|backlog|commit p50|p99|max|miss p50";
+
+/// The lines of a heap; `commits` are those a second at the last looks, the newest last.
+pub(crate) fn lines(view: &HeapView, commits: &[f64]) -> Vec<Line> {
+    let mut lines = header(view, commits);
+    let kinds = view.stations.iter().map(|station| match station.connected {
+        true => LineKind::Normal,
+        false => LineKind::Missing,
+    });
+    let kinds = [LineKind::Header].into_iter().chain(kinds);
+    let texts = table::format(COLUMNS, view.stations.iter().map(row));
+    lines.extend(kinds.zip(texts).map(|(kind, text)| Line { kind, text }));
+    lines
+}
+
+fn header(view: &HeapView, commits: &[f64]) -> Vec<Line> {
+    let (heap, rates) = (&view.heap, &view.heap.recent);
+    let line = |kind, text| Line { kind, text };
+    let title = format!(
+        "heap: {} stations; {} commits/s, {} conflicts/s, {} misses/s, {}/s  {}",
+        view.stations.iter().filter(|s| !s.observer).count(),
+        format_count(rates.commits),
+        format_count(rates.conflicts),
+        format_count(rates.misses),
+        format_bytes(rates.bytes as u64),
+        sparkline(commits)
+    );
+    let commit = heap.commit_latency;
+    let latency = format!(
+        "commit p50 {}, p90 {}, p99 {}, max {}; miss p50 {}, p99 {}",
+        format_us(commit.p50_us),
+        format_us(commit.p90_us),
+        format_us(commit.p99_us),
+        format_us(commit.max_us),
+        format_us(heap.miss_latency.p50_us),
+        format_us(heap.miss_latency.p99_us)
+    );
+    let checkpoint = match (heap.checkpoint, heap.checkpoint_age_ms) {
+        (Some(id), Some(ms)) => {
+            format!(
+                "checkpoint {id}, {} ago",
+                format_duration(Duration::from_millis(ms))
+            )
+        }
+        _ => "no checkpoint".to_owned(),
+    };
+    let server = format!(
+        "term {}, generation {}, up {}; commit {}, durable {}; log {}; {checkpoint}",
+        heap.term,
+        heap.generation,
+        format_duration(Duration::from_millis(heap.uptime_ms)),
+        heap.commit,
+        heap.durable,
+        format_bytes(heap.log_bytes)
+    );
+    let mut lines = vec![
+        line(LineKind::Title, title.trim_end().to_owned()),
+        line(LineKind::Plain, latency),
+        line(LineKind::Plain, server),
+    ];
+    let servers = heap.servers.iter().map(|server| {
+        let (address, role) = (&server.address, &server.role);
+        let lag = server.lag.filter(|_| role != "leader");
+        let lag = lag.map(|records| format!(", {records} records behind"));
+        let text = format!("page server {address}: {role}{}", lag.unwrap_or_default());
+        line(LineKind::Plain, text)
+    });
+    lines.extend(servers);
+    lines
+}
+
+fn row(station: &StationRow) -> Vec<String> {
+    let state = match (station.connected, station.observer) {
+        (false, _) => "lost",
+        (true, true) => "observes",
+        (true, false) => "works",
+    };
+    let link = match station.transport.as_str() {
+        "" => UNKNOWN,
+        kind => kind,
+    };
+    let Rates {
+        commits,
+        conflicts,
+        restarts,
+        reads,
+        misses,
+        bytes,
+        wait_fraction,
+    } = station.recent;
+    let has_stats = station.attempts.is_some();
+    let if_reported = |text: String| if has_stats { text } else { UNKNOWN.to_owned() };
+    let latency = station.commit_latency;
+    vec![
+        station.station.to_string(),
+        state.to_owned(),
+        link.to_owned(),
+        format_count(commits),
+        format_count(conflicts),
+        if_reported(format_count(restarts)),
+        if_reported(format_count(reads)),
+        format_count(misses),
+        format_bytes(bytes as u64),
+        if_reported(format!("{:.0} %", wait_fraction * 100.0)),
+        station.cache_bytes.map_or(UNKNOWN.to_owned(), format_bytes),
+        format_bytes(station.backlog_bytes),
+        format_us(latency.p50_us),
+        format_us(latency.p99_us),
+        format_us(latency.max_us),
+        format_us(station.miss_latency.p50_us),
+    ]
+}
+
+/// `7.3 µs`, `1.2 ms`; what was not measured is unknown.
+pub(crate) fn format_us(us: f64) -> String {
+    match us {
+        0.0 => UNKNOWN.to_owned(),
+        ..1e3 => format!("{us:.1} µs"),
+        ..1e6 => format!("{:.1} ms", us / 1e3),
+        _ => format!("{:.2} s", us / 1e6),
+    }
+}
+
+/// Values as bars, each against the greatest.
+fn sparkline(values: &[f64]) -> String {
+    let max = values.iter().copied().fold(0.0, f64::max);
+    if values.len() < 2 || max <= 0.0 {
+        return String::new();
+    }
+    let bar = |value: &f64| BARS[((value / max * 7.0).round() as usize).min(7)];
+    values.iter().map(bar).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::heap_stats::tests::status;
+    use super::*;
+
+    #[test]
+    fn output_has_summary_header_and_one_row_per_station() {
+        let view = HeapView::new(Some(&status(10, [0, 0], 0)), &status(12, [40, 2], 1));
+        let lines = lines(&view, &[1.0, 8.0, 4.0]);
+        let kinds: Vec<_> = lines.iter().map(|line| line.kind).collect();
+        assert_eq!(
+            kinds[3..],
+            [LineKind::Header, LineKind::Normal, LineKind::Normal]
+        );
+        assert!(lines[0].text.contains("21 commits/s"), "{:?}", lines[0]);
+        assert!(lines[0].text.ends_with("▂█▅"), "{:?}", lines[0]);
+        let cells: Vec<_> = lines[4].text.split_whitespace().collect();
+        assert_eq!(cells[..5], ["1", "works", "-", "20", "0"]);
+    }
+
+    #[test]
+    fn unknown_values_are_not_shown_as_zero() {
+        let mut now = status(1, [0, 0], 0);
+        now.stations[1].stats = None;
+        let lines = lines(&HeapView::new(None, &now), &[]);
+        assert!(lines[5].text.contains(" - "), "{:?}", lines[5]);
+        assert_eq!(sparkline(&[0.0, 0.0]), "");
+    }
+}

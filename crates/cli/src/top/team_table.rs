@@ -1,0 +1,201 @@
+//! Teams as lines of text: the same on a terminal and elsewhere.
+
+use std::time::Duration;
+
+use super::team_stats::{Station, StationState, Team, TeamRates, TeamState, TeamsView};
+use crate::table;
+use crate::units::{format_bytes, format_count, format_duration};
+
+/// What is said where there is nothing to show.
+const NO_TEAMS: &str = "no team has run in this heap yet";
+/// For what is not known.
+const UNKNOWN: &str = "-";
+
+/// A line and what it is.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Line {
+    pub(crate) kind: LineKind,
+    pub(crate) text: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LineKind {
+    /// A team's name and how it is.
+    Title,
+    /// The names of columns.
+    Header,
+    /// Whoever works, or did until the end.
+    Normal,
+    /// Whoever is missing.
+    Missing,
+    /// Between teams, and where there is none.
+    Plain,
+}
+
+/// The lines of all teams.
+pub(crate) fn lines(overview: &TeamsView) -> Vec<Line> {
+    let plain = |text: &str| Line {
+        kind: LineKind::Plain,
+        text: text.to_owned(),
+    };
+    if overview.teams.is_empty() {
+        return vec![plain(NO_TEAMS)];
+    }
+    let teams: Vec<_> = overview.teams.iter().map(team).collect();
+    teams.join(&plain(""))
+}
+
+fn team(team: &Team) -> Vec<Line> {
+    let kinds = [LineKind::Header].into_iter();
+    let kinds = kinds.chain(team.stations.iter().map(kind));
+    let kinds = kinds.chain([LineKind::Normal]);
+    let header =
+        "rank|state|phase|waits|phases/s|faults/s|fetches/s|pages/s|changes/s|notices/s|bytes/s";
+    let texts = table::format(header, rows(team));
+    let mut lines = vec![Line {
+        kind: LineKind::Title,
+        text: title(team),
+    }];
+    lines.extend(kinds.zip(texts).map(|(kind, text)| Line { kind, text }));
+    lines.extend(regions(team));
+    lines
+}
+
+/// What was done for each region.
+fn regions(team: &Team) -> Vec<Line> {
+    if team.regions.is_empty() {
+        return Vec::new();
+    }
+    let header = "region|model|size|loads|stores|waited|fetches|invalidations|diffs|sent";
+    let rows = team.regions.iter().enumerate().map(|(number, region)| {
+        vec![
+            number.to_string(),
+            region.model.clone(),
+            format_bytes(region.bytes),
+            region.loads.to_string(),
+            region.stores.to_string(),
+            format_duration(Duration::from_millis(region.waited_ms)),
+            region.fetches.to_string(),
+            region.invalidations.to_string(),
+            region.diffs.to_string(),
+            format_bytes(region.sent_bytes),
+        ]
+    });
+    let kinds = [LineKind::Header]
+        .into_iter()
+        .chain(std::iter::repeat(LineKind::Normal));
+    let lines = kinds.zip(table::format(header, rows));
+    lines.map(|(kind, text)| Line { kind, text }).collect()
+}
+
+fn title(team: &Team) -> String {
+    let state = match team.state {
+        TeamState::Forming => "waits for stations",
+        TeamState::Running => "runs",
+        TeamState::Ended => "has ended",
+    };
+    let (stations, workers) = (team.stations.len(), team.workers);
+    let mut text = format!(
+        "{}: {state}; stations {stations}, workers {workers}",
+        team.name
+    );
+    if let Some(ms) = team.elapsed_ms {
+        text += &format!("; {}", format_duration(Duration::from_millis(ms)));
+    }
+    if let Some(imbalance) = team.imbalance {
+        text += &format!("; imbalance {}", percent(imbalance));
+    }
+    text
+}
+
+fn rows(team: &Team) -> Vec<Vec<String>> {
+    let stations = team.stations.iter().map(|station| {
+        let prefix = [station.rank.to_string(), state(station.state).to_owned()];
+        let phases = station.total.as_ref().map(|total| total.phases);
+        row(prefix, phases, station.recent.as_ref())
+    });
+    let all = ["all".to_owned(), String::new()];
+    let all = row(all, team.phases, team.recent.as_ref());
+    stations.chain([all]).collect()
+}
+
+fn row(prefix: [String; 2], phases: Option<u64>, recent: Option<&TeamRates>) -> Vec<String> {
+    let mut cells = prefix.to_vec();
+    cells.push(phases.map_or(UNKNOWN.to_owned(), |phases| phases.to_string()));
+    let show: [fn(&TeamRates) -> String; 8] = [
+        |recent| percent(recent.wait_fraction),
+        |recent| format_count(recent.phases),
+        |recent| format_count(recent.faults),
+        |recent| format_count(recent.fetches),
+        |recent| format_count(recent.pages),
+        |recent| format_count(recent.changes),
+        |recent| format_count(recent.notices),
+        |recent| format_bytes(recent.bytes as u64),
+    ];
+    cells.extend(show.map(|show| recent.map_or(UNKNOWN.to_owned(), show)));
+    cells
+}
+
+fn state(state: StationState) -> &'static str {
+    match state {
+        StationState::Absent => "absent",
+        StationState::Failed => "lost",
+        StationState::Starting => "begins",
+        StationState::Running => "works",
+        StationState::Done => "done",
+    }
+}
+
+fn kind(station: &Station) -> LineKind {
+    match station.state {
+        StationState::Absent | StationState::Failed => LineKind::Missing,
+        StationState::Starting | StationState::Running | StationState::Done => LineKind::Normal,
+    }
+}
+
+fn percent(fraction: f64) -> String {
+    format!("{:.0} %", fraction * 100.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::team_stats::tests::{samples, team as statistics};
+    use super::*;
+
+    #[test]
+    fn table_has_one_row_per_station_and_a_total() {
+        let [before, now] = samples();
+        let lines = lines(&TeamsView::new(&before, &now));
+        let kinds: Vec<_> = lines.iter().map(|line| line.kind).collect();
+        assert_eq!(
+            kinds,
+            [
+                LineKind::Title,
+                LineKind::Header,
+                LineKind::Normal,
+                LineKind::Normal,
+                LineKind::Normal
+            ]
+        );
+        let cells = |at: usize| lines[at].text.split_whitespace().collect::<Vec<_>>();
+        assert_eq!(cells(2)[..7], ["0", "works", "140", "0", "%", "20", "300"]);
+        assert_eq!(cells(3)[..7], ["1", "works", "140", "50", "%", "20", "0"]);
+        assert_eq!(cells(4)[..6], ["all", "140", "25", "%", "20", "300"]);
+        assert!(lines[0].text.contains("imbalance 25 %"), "{:?}", lines[0]);
+    }
+
+    #[test]
+    fn no_teams_prints_a_message_and_teams_are_separated() {
+        let none = lines(&TeamsView::new(&[], &[]));
+        assert_eq!(none.len(), 1);
+        assert!(none[0].text.contains("no team"));
+
+        let mut failed = statistics(&[None]);
+        failed.stations[0].is_alive = false;
+        let two = lines(&TeamsView::new(&[], &[failed.clone(), failed]));
+        let blank = two.iter().filter(|line| line.text.is_empty());
+        assert_eq!(blank.count(), 1);
+        let missing = two.iter().filter(|line| line.kind == LineKind::Missing);
+        assert_eq!(missing.count(), 2);
+    }
+}

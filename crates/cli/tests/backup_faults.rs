@@ -1,0 +1,241 @@
+//! Backups that lose objects, locations that stop responding, and timelines.
+
+use std::fs;
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use rustix::process::Signal;
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::common::http::get;
+use crate::common::ledger::Ledger;
+use crate::common::{
+    Member, assert_fails, copy_dir, flip_bit, json, output, plurix, server_args, text, wait_until,
+};
+
+/// Data directories that back up to one location.
+struct Site(TempDir);
+
+impl Site {
+    fn new() -> Self {
+        Self(tempfile::tempdir().unwrap())
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn options(&self) -> String {
+        let backup = self.path("backup");
+        let backup = backup.display();
+        format!("--segment-bytes 17MiB --images {backup} --images-every 50ms")
+    }
+
+    /// Runs a page server on `heap` until the ledger has `changes`, and shuts it down.
+    fn run_until(&self, heap: &str, changes: u64) {
+        let (server, address) = Member::server(&self.path(heap), &self.options());
+        let mut ledger = Ledger::join(&address).unwrap();
+        if ledger.check().unwrap() < changes {
+            ledger.change_until(changes);
+        }
+        drop(ledger);
+        let (code, errors) = server.stop_with(Signal::TERM);
+        assert_eq!(code, Some(0), "{errors}");
+    }
+
+    fn command(&self, more: &str) -> String {
+        format!("restore --from {} {more}", self.path("backup").display())
+    }
+
+    fn restore_command(&self, heap: &str, more: &str) -> String {
+        let heap = self.path(heap);
+        let more = format!("--segment-bytes 17MiB --dir {} {more}", heap.display());
+        self.command(&more)
+    }
+
+    /// Restores into `heap`, and returns how many changes the restored ledger has.
+    fn restore(&self, heap: &str, more: &str) -> u64 {
+        text(&self.restore_command(heap, more));
+        let (_server, address) = Member::server(&self.path(heap), "--segment-bytes 17MiB");
+        Ledger::join(&address).unwrap().check().unwrap()
+    }
+
+    fn list(&self) -> Vec<Value> {
+        serde_json::from_value(json(&self.command("--list --json"))).unwrap()
+    }
+
+    fn objects(&self, folder: &str) -> Vec<PathBuf> {
+        let entries = fs::read_dir(self.path("backup").join(folder)).unwrap();
+        let mut paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
+        paths.retain(|path| path.extension().is_none());
+        paths.sort();
+        paths
+    }
+}
+
+fn metric(ready: &Value, name: &str) -> Option<f64> {
+    let (_, page) = get(ready["metrics"].as_str().unwrap(), "/metrics");
+    let mut lines = page.lines();
+    lines.find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
+}
+
+fn with_metrics(heap: &Path, options: &str) -> Command {
+    let line = server_args(heap);
+    plurix(&format!("{line} --metrics 127.0.0.1:0 {options}"))
+}
+
+#[test]
+fn restore_skips_abandoned_timeline() {
+    let site = Site::new();
+    site.run_until("original", 4);
+    let older = site.list().last().unwrap()["id"].clone();
+    site.run_until("original", 5);
+    // Each start raises the term, by which backups used to be ordered.
+    text(&site.restore_command("abandoned", ""));
+    site.run_until("abandoned", 5);
+    site.run_until("abandoned", 5);
+    text(&site.restore_command("current", &format!("--checkpoint {older}")));
+    site.run_until("current", 10);
+    assert_eq!(site.restore("first", ""), 10);
+    for changes in [20, 25, 30, 40] {
+        site.run_until("current", changes);
+    }
+    assert_eq!(site.restore("newest", ""), 40);
+    // Retention in the current timeline has left the others intact.
+    text(&site.command("--verify"));
+    assert_eq!(site.restore("second", "--timeline 2"), 5);
+
+    site.run_until("original", 6);
+    let refused = output(&site.restore_command("chosen", ""));
+    assert_fails(&refused, 1, &["ambiguous", "--timeline"]);
+    let reused = site.list().into_iter().rfind(|it| it["timeline"] == 1);
+    let reused = format!("--checkpoint {}", reused.unwrap()["id"]);
+    let refused = output(&site.restore_command("chosen", &reused));
+    assert_fails(&refused, 1, &["differs", "--timeline"]);
+    assert_eq!(site.restore("chosen", "--timeline 1"), 6);
+}
+
+#[test]
+fn directory_reset_to_snapshot_starts_new_timeline() {
+    let site = Site::new();
+    site.run_until("heap", 4);
+    copy_dir(&site.path("heap"), &site.path("snapshot"));
+    for changes in [5, 6, 7] {
+        site.run_until("heap", changes);
+    }
+    site.run_until("snapshot", 20);
+    assert_eq!(site.restore("newest", ""), 20);
+}
+
+#[test]
+fn backups_that_predate_timelines_are_restored_and_retained() {
+    let site = Site::new();
+    site.run_until("heap", 4);
+    for (folder, fields) in [("images", 1..3), ("checkpoints", 2..5)] {
+        for path in site.objects(folder) {
+            let name = path.file_name().unwrap().to_str().unwrap();
+            let legacy = name.split('-').collect::<Vec<_>>()[fields.clone()].join("-");
+            fs::rename(&path, path.with_file_name(legacy)).unwrap();
+        }
+    }
+    assert_eq!(site.restore("restored", ""), 4);
+    for changes in 5..=9 {
+        site.run_until("restored", changes);
+    }
+    assert_eq!(site.restore("legacy", "--timeline 0"), 4);
+    assert_eq!(site.restore("newest", ""), 9);
+}
+
+#[test]
+fn deleted_and_truncated_objects_are_uploaded_again() {
+    let site = Site::new();
+    site.run_until("heap", 4);
+    let (server, ready) = Member::spawn_ready(with_metrics(&site.path("heap"), &site.options()));
+    let newest = || metric(&ready, "plurix_copied_checkpoint_commit_number");
+    wait_until("the first round", || newest().is_some());
+    let faults: [&dyn Fn(); 4] = [
+        &|| fs::remove_file(site.objects("images").last().unwrap()).unwrap(),
+        &|| fs::write(site.objects("images").last().unwrap(), "short").unwrap(),
+        &|| fs::remove_file(site.objects("checkpoints").last().unwrap()).unwrap(),
+        &|| fs::rename(site.path("backup"), site.path("deleted")).unwrap(),
+    ];
+    for inject in faults {
+        let repaired = || metric(&ready, "plurix_backup_objects_repaired_total");
+        let before = repaired();
+        inject();
+        wait_until("the repair", || {
+            repaired() > before && output(&site.command("--verify")).status.success()
+        });
+    }
+    let (_, errors) = server.stop_with(Signal::KILL);
+    assert!(errors.contains("uploaded again"), "{errors}");
+    assert_eq!(site.restore("restored", ""), 4);
+}
+
+#[test]
+fn list_and_verify_report_broken_backups() {
+    let site = Site::new();
+    let verify = site.command("--verify --json");
+    assert_fails(&output(&verify), 1, &["no backup"]);
+    site.run_until("heap", 4);
+    assert_eq!(json(&verify)[0]["state"], "verified");
+
+    let image = site.objects("images").pop().unwrap();
+    flip_bit(&image, |_| 5000);
+    let damaged = output(&verify);
+    assert_eq!(damaged.status.code(), Some(1));
+    let rows: Vec<Value> = serde_json::from_slice(&damaged.stdout).unwrap();
+    assert_eq!(rows.last().unwrap()["state"], "broken");
+
+    fs::remove_file(&image).unwrap();
+    assert_eq!(site.list().last().unwrap()["state"], "broken");
+    assert_eq!(output(&verify).status.code(), Some(1));
+    let refused = output(&site.restore_command("restored", ""));
+    assert_fails(&refused, 1, &["is missing"]);
+}
+
+#[test]
+fn unresponsive_location_blocks_neither_checkpoints_nor_shutdown() {
+    let site = Site::new();
+    // The kernel accepts connections for this socket, and nothing ever answers.
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("http://{}", silent.local_addr().unwrap());
+    // Opening a FIFO blocks like a file on an unreachable network file system.
+    let folder = site.path("backup/checkpoints");
+    fs::create_dir_all(&folder).unwrap();
+    let fifo = folder.join("0000000000-0000000001-0000000001");
+    assert!(Command::new("mkfifo").arg(fifo).status().unwrap().success());
+
+    let directory = site.path("backup").display().to_string();
+    for (name, location) in [("s3", "s3://bucket/heap"), ("files", &directory)] {
+        let heap = site.path(name);
+        let options = format!("--images {location} --images-every 50ms --images-timeout 200ms");
+        let mut command = with_metrics(&heap, &options);
+        command.env("AWS_ENDPOINT_URL", &endpoint);
+        let (server, ready) = Member::spawn_ready(command);
+        let address = format!("unix:{}.socket", heap.display());
+        for changes in [1, 2] {
+            Ledger::join(&address).unwrap().change_until(changes);
+            text(&format!("checkpoint now --join {address}"));
+            wait_until("the failure", || {
+                metric(&ready, "plurix_copies_failing") == Some(1.0)
+            });
+        }
+        let (code, errors) = server.stop_with(Signal::TERM);
+        assert_eq!(code, Some(1), "{errors}");
+        assert!(errors.contains("final backup failed"), "{errors}");
+
+        let mut list = plurix(&format!("restore --from {location} --list --timeout 200ms"));
+        let list = list.env("AWS_ENDPOINT_URL", &endpoint).output().unwrap();
+        assert_fails(&list, 1, &["timed out"]);
+    }
+}
+
+#[test]
+fn run_reports_failed_backup() {
+    let run = output("run bank --transfers 50 --images /dev/null/backup");
+    let errors = crate::common::stderr_text(&run);
+    assert!(errors.contains("backups are failing"), "{errors}");
+}

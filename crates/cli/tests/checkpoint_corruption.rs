@@ -1,0 +1,294 @@
+//! What decay, a lost file and a newer program do to the images and manifests of checkpoints: an older
+//! checkpoint and the log give the same heap, or the page server names the file and does not start.
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use rustix::process::Signal;
+use tempfile::TempDir;
+
+use crate::common::ledger::{Ledger, wait_for_checkpoint};
+use crate::common::{self, Member, assert_fails, flip_bit, join, output, server_args, wait_for};
+
+/// How many changes each heap is through when its page server is killed.
+const CHANGES: u64 = 60;
+/// Where the parts of the files are; `docs/file-format.md` has all of this.
+const BLOCK_BYTES: usize = 4096;
+const FOOTER_BYTES: usize = 128;
+const INDEX_OFFSET: usize = 64;
+const VERSION_OFFSET: usize = 8;
+const CHECKSUM_OFFSET: usize = 12;
+
+/// A heap whose page server was killed, with several checkpoints and a log behind the newest one.
+struct KilledHeap {
+    dir: TempDir,
+}
+
+impl KilledHeap {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let heap = dir.path().join("heap");
+        let (server, address) = Member::server(&heap, "--every 20ms");
+        let mut ledger = Ledger::join(&address).unwrap();
+        for number in (1..=CHANGES).step_by(10) {
+            ledger.change_until(number);
+            wait_for_checkpoint(&address);
+        }
+        server.stop_with(Signal::KILL);
+        // The end of the log is written where no checkpoint can be under way, whose image would be the newest.
+        let (server, address) = Member::server(&heap, "--checkpoint none");
+        let mut ledger = Ledger::join(&address).unwrap();
+        ledger.change_until(CHANGES);
+        server.stop_with(Signal::KILL);
+        Self { dir }
+    }
+
+    /// As [`new`](Self::new), with a log that does not reach back to the empty heap.
+    fn with_truncated_wal() -> Self {
+        let killed = Self::new();
+        let (server, address) =
+            Member::server(&killed.heap(), "--every 20ms --segment-bytes 20MiB");
+        let mut station = join(&address);
+        let values = vec![0u8; 1 << 20];
+        let bulk = station.transaction(|tx| tx.alloc_slice_from(&values));
+        let bulk = bulk.unwrap();
+        let mut value = 0;
+        wait_for("the log to be shortened", || {
+            value += 1;
+            let filled = station.transaction(|tx| {
+                tx.get_mut(bulk)?.fill(value);
+                Ok(())
+            });
+            filled.unwrap();
+            wait_for_checkpoint(&address);
+            let first = killed.heap().join("log/0000000000000001.log");
+            (!first.exists()).then_some(())
+        });
+        server.stop_with(Signal::KILL);
+        killed
+    }
+
+    fn heap(&self) -> PathBuf {
+        self.dir.path().join("heap")
+    }
+
+    /// The images, oldest first.
+    fn checkpoint_files(&self) -> Vec<PathBuf> {
+        let entries = fs::read_dir(self.heap().join("images")).unwrap();
+        let mut files: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
+        files.retain(|file| file.extension().is_some_and(|kind| kind == "image"));
+        files.sort();
+        files
+    }
+
+    fn newest_checkpoint_file(&self) -> PathBuf {
+        self.checkpoint_files().pop().unwrap()
+    }
+
+    /// The manifests, the one that counts first.
+    fn manifests(&self) -> [PathBuf; 2] {
+        let mut manifests = ["manifest.0", "manifest.1"].map(|name| self.heap().join(name));
+        manifests.sort_by_key(|path| {
+            let bytes = fs::read(path).unwrap();
+            let sequence = u64::from_le_bytes(bytes[32..40].try_into().unwrap());
+            std::cmp::Reverse(sequence)
+        });
+        manifests
+    }
+
+    fn command_line(&self) -> String {
+        server_args(&self.heap())
+    }
+
+    /// Starts the page server and checks all of the heap; returns what it said meanwhile.
+    #[track_caller]
+    fn assert_recovers(&self) -> String {
+        let (server, address) = Member::server(&self.heap(), "--every 20ms");
+        let mut ledger = Ledger::join(&address).unwrap();
+        assert_eq!(ledger.check().unwrap(), CHANGES);
+        // And it goes on: the next checkpoint is made of what is whole.
+        ledger.change().unwrap();
+        wait_for_checkpoint(&address);
+        let (code, errors) = server.stop_with(Signal::TERM);
+        assert_eq!(code, Some(0), "{errors}");
+        let (_server, address) = Member::server(&self.heap(), "");
+        assert_eq!(
+            Ledger::join(&address).unwrap().check().unwrap(),
+            CHANGES + 1
+        );
+        errors
+    }
+
+    #[track_caller]
+    fn assert_startup_fails(&self, parts: &[&str]) {
+        assert_fails(&output(&self.command_line()), 1, parts);
+    }
+}
+
+fn modify_file(file: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+    let mut bytes = fs::read(file).unwrap();
+    change(&mut bytes);
+    fs::write(file, bytes).unwrap();
+}
+
+/// A number in the footer of an image.
+fn footer_field(file: &[u8], at: usize) -> usize {
+    let footer = &file[file.len() - FOOTER_BYTES..];
+    u64::from_le_bytes(footer[at..at + 8].try_into().unwrap()) as usize
+}
+
+fn name(path: &Path) -> String {
+    path.file_name().unwrap().to_str().unwrap().to_owned()
+}
+
+/// What is done to a file.
+type Corruption = fn(&Path);
+
+#[test]
+fn recovers_from_corrupt_or_missing_newest_checkpoint_file() {
+    let corruptions: [(&str, Corruption); 6] = [
+        ("torn", |file| {
+            modify_file(file, |bytes| {
+                let half = bytes.len() / 2;
+                bytes[half..].fill(0);
+            });
+        }),
+        ("shortened", |file| {
+            modify_file(file, |bytes| bytes.truncate(bytes.len() - BLOCK_BYTES));
+        }),
+        ("head", |file| flip_bit(file, |_| 30)),
+        ("index", |file| {
+            flip_bit(file, |bytes| footer_field(bytes, INDEX_OFFSET) + 2)
+        }),
+        ("footer", |file| {
+            flip_bit(file, |bytes| bytes.len() - FOOTER_BYTES + 50)
+        }),
+        ("lost", |file| fs::remove_file(file).unwrap()),
+    ];
+    let killed = KilledHeap::new();
+    for (label, corrupt) in corruptions {
+        let copy = copy_of(&killed);
+        let file = copy.newest_checkpoint_file();
+        corrupt(&file);
+        let stderr = copy.assert_recovers();
+        let warning = stderr.lines().find(|line| line.contains("passed over"));
+        let warning = warning.unwrap_or_default();
+        assert!(warning.contains(&name(&file)), "{label}: {stderr}");
+    }
+}
+
+#[test]
+fn checkpoint_with_corrupt_page_is_skipped_after_restart() {
+    let killed = KilledHeap::new();
+    let file = killed.newest_checkpoint_file();
+    let (server, address) = Member::server(&killed.heap(), "--every 20ms --cache-bytes 64KiB");
+    // While it runs: every blob of the image from which it reads pages when they are asked for.
+    modify_file(&file, |bytes| {
+        let end = footer_field(bytes, INDEX_OFFSET);
+        bytes[BLOCK_BYTES..end]
+            .iter_mut()
+            .for_each(|byte| *byte ^= 1);
+    });
+    let result = Ledger::join(&address).and_then(|mut ledger| ledger.check());
+    assert!(result.is_err(), "a page that is damaged was answered");
+    let (code, errors) = server.wait();
+    assert_eq!(code, Some(1), "{errors}");
+    let line = errors.lines().find(|line| line.starts_with("error: "));
+    let line = line.unwrap_or_default();
+    let parts = [&*name(&file), "damaged", "started again"];
+    assert!(parts.iter().all(|part| line.contains(part)), "{errors}");
+    let stderr = killed.assert_recovers();
+    assert!(stderr.contains("passed over"), "{stderr}");
+}
+
+#[test]
+fn recovers_from_complete_wal_without_valid_checkpoint() {
+    let killed = KilledHeap::new();
+    let oldest = killed.checkpoint_files().remove(0);
+    fs::remove_file(&oldest).unwrap();
+    let stderr = killed.assert_recovers();
+    assert!(stderr.contains(&name(&oldest)), "{stderr}");
+}
+
+#[test]
+fn missing_base_file_is_reported_if_wal_is_truncated() {
+    let killed = KilledHeap::with_truncated_wal();
+    let oldest = killed.checkpoint_files().remove(0);
+    let moved = killed.dir.path().join("away");
+    fs::rename(&oldest, &moved).unwrap();
+    killed.assert_startup_fails(&["no checkpoint", &name(&oldest), "restore"]);
+    flip_bit(&moved, |bytes| footer_field(bytes, INDEX_OFFSET) + 2);
+    fs::copy(&moved, &oldest).unwrap();
+    killed.assert_startup_fails(&["no checkpoint", &name(&oldest), "damaged", "restore"]);
+    // A refusal has changed nothing: what is restored is taken.
+    flip_bit(&moved, |bytes| footer_field(bytes, INDEX_OFFSET) + 2);
+    fs::copy(&moved, &oldest).unwrap();
+    killed.assert_recovers();
+}
+
+#[test]
+fn recovers_from_one_corrupt_or_missing_manifest() {
+    let corruptions: [(bool, Corruption); 4] = [
+        (true, |manifest| flip_bit(manifest, |bytes| bytes.len() - 9)),
+        (true, |manifest| flip_bit(manifest, |_| CHECKSUM_OFFSET)),
+        (true, |manifest| {
+            modify_file(manifest, |bytes| bytes.truncate(70))
+        }),
+        (false, |manifest| fs::remove_file(manifest).unwrap()),
+    ];
+    let killed = KilledHeap::with_truncated_wal();
+    for (is_reported, corrupt) in corruptions {
+        for which in 0..2 {
+            let copy = copy_of(&killed);
+            let manifest = &copy.manifests()[which];
+            corrupt(manifest);
+            let stderr = copy.assert_recovers();
+            assert_eq!(stderr.contains(&name(manifest)), is_reported, "{stderr}");
+        }
+    }
+    for manifest in killed.manifests() {
+        flip_bit(&manifest, |bytes| bytes.len() - 9);
+    }
+    killed.assert_startup_fails(&["manifest.", "damaged", "restore it from a copy"]);
+}
+
+#[test]
+fn truncated_wal_without_manifests_is_rejected() {
+    let killed = KilledHeap::with_truncated_wal();
+    killed
+        .manifests()
+        .iter()
+        .for_each(|path| fs::remove_file(path).unwrap());
+    killed.assert_startup_fails(&["the log lacks", "0000000000000001.log", "restore"]);
+}
+
+#[test]
+fn newer_format_version_is_rejected_unmodified() {
+    let killed = KilledHeap::new();
+    let original = fs::read(killed.newest_checkpoint_file()).unwrap();
+    // The head of an image is a block with a checksum of its own; a manifest is one piece.
+    let newest = |manifests: [PathBuf; 2]| manifests[0].clone();
+    for (file, covered) in [
+        (killed.newest_checkpoint_file(), Some(BLOCK_BYTES)),
+        (newest(killed.manifests()), None),
+    ] {
+        let before = fs::read(&file).unwrap();
+        modify_file(&file, |bytes| {
+            bytes[VERSION_OFFSET] = 9;
+            let end = covered.unwrap_or(bytes.len());
+            let parts = [&bytes[..CHECKSUM_OFFSET], &bytes[CHECKSUM_OFFSET + 4..end]];
+            let checksum = common::crc32(&parts.concat());
+            bytes[CHECKSUM_OFFSET..CHECKSUM_OFFSET + 4].copy_from_slice(&checksum.to_le_bytes());
+        });
+        killed.assert_startup_fails(&[&name(&file), "format version 9", "use a newer one"]);
+        fs::write(&file, before).unwrap();
+    }
+    assert!(fs::read(killed.newest_checkpoint_file()).unwrap() == original);
+    killed.assert_recovers();
+}
+
+/// Another heap with the same files.
+fn copy_of(killed: &KilledHeap) -> KilledHeap {
+    let dir = tempfile::tempdir().unwrap();
+    common::copy_dir(&killed.heap(), &dir.path().join("heap"));
+    KilledHeap { dir }
+}

@@ -1,0 +1,367 @@
+//! A disk that fills up under a page server, and one that is too small from the start.
+use std::fs::File;
+use std::io::Write;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use plurix::{ErrorKind, Options, Ptr, Result, Station};
+use rustix::process::Signal;
+use tempfile::TempDir;
+
+use crate::common::namespace::{Kind, Namespace};
+use crate::common::{Member, assert_fails, json, json_of, ledger, output, wait_for, wait_until};
+
+const MIB: usize = 1 << 20;
+/// Two segments fit a disk of 64 MiB beside the ballast, three do not.
+const DISK_MIB: usize = 64;
+const SEGMENT_SIZE: &str = "--segment-bytes 20MiB";
+/// Checkpoints would make room in the log.
+const NO_CHECKPOINTS: &str = "--segment-bytes 20MiB --checkpoint none";
+const BALLAST_MIB: usize = 20;
+/// What one commit changes.
+const COMMIT_BYTES: usize = MIB;
+
+/// A file system of its own, with a heap's directory in it and a socket beside it.
+struct Disk {
+    temp_dir: TempDir,
+    namespace: Namespace,
+}
+
+impl Disk {
+    fn new(mib: usize) -> Option<Self> {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let namespace = Namespace::new(Kind::Mounts)?;
+        let disk = temp_dir.path().join("disk");
+        std::fs::create_dir(&disk).unwrap();
+        let disk = disk.display();
+        namespace.run("mount", &format!("-t tmpfs -o size={mib}m tmpfs {disk}"));
+        Some(Self {
+            temp_dir,
+            namespace,
+        })
+    }
+
+    /// Where `name` is, as seen from outside.
+    fn file(&self, name: &str) -> PathBuf {
+        let disk = self.temp_dir.path().join("disk");
+        let disk = disk.strip_prefix("/").unwrap();
+        self.namespace.root().join(disk).join(name)
+    }
+
+    /// A file that takes room; returns how much of it there was.
+    fn add_ballast(&self, mib: usize) -> usize {
+        let mut file = File::create(self.file("ballast")).unwrap();
+        let write_block = |_: &usize| file.write_all(&[1; 4096]).is_ok();
+        (0..mib * MIB / 4096).take_while(write_block).count() * 4096
+    }
+
+    fn remove_ballast(&self) {
+        std::fs::remove_file(self.file("ballast")).unwrap();
+    }
+
+    fn heap(&self) -> String {
+        self.temp_dir.path().join("disk/heap").display().to_string()
+    }
+
+    fn address(&self) -> String {
+        format!("unix:{}/socket", self.temp_dir.path().display())
+    }
+
+    fn server_line(&self, extra_args: &str) -> String {
+        let (heap, address) = (self.heap(), self.address());
+        format!("page-server --dir {heap} --listen {address} {extra_args}")
+    }
+
+    fn server(&self) -> Member {
+        Member::spawn_ready(self.namespace.plurix(&self.server_line(NO_CHECKPOINTS))).0
+    }
+
+    fn station(&self) -> Station {
+        let mut options = Options::default();
+        options.log_full_timeout = Duration::ZERO;
+        Station::join(&self.address().parse().unwrap(), options).unwrap()
+    }
+}
+
+/// A number that says how many commits were answered, in commits that take much room.
+struct Counter(Ptr<[u64]>);
+
+impl Counter {
+    fn open(station: &mut Station) -> Self {
+        let values = vec![0; COMMIT_BYTES / size_of::<u64>()];
+        let created = station.transaction(|tx| {
+            let ptr = tx.alloc_slice_from(&values)?;
+            tx.set_root("counter", ptr)?;
+            Ok(ptr)
+        });
+        Self(created.unwrap())
+    }
+
+    fn increment(&self, station: &mut Station) -> Result<()> {
+        station.transaction(|tx| {
+            tx.get_mut(self.0)?.iter_mut().for_each(|value| *value += 1);
+            Ok(())
+        })
+    }
+
+    /// Raises it until there is no room, once at least; returns how often.
+    fn increment_until_full(&self, station: &mut Station) -> u64 {
+        let mut acked = 0;
+        loop {
+            match self.increment(station) {
+                Ok(()) => acked += 1,
+                Err(error) => {
+                    assert!(matches!(error.kind(), ErrorKind::LogFull), "{error}");
+                    return acked;
+                }
+            }
+        }
+    }
+
+    fn value(station: &mut Station) -> u64 {
+        station.latest().unwrap();
+        let values = station.transaction(|tx| {
+            let ptr = tx.root::<[u64]>("counter")?;
+            Ok(tx.get(ptr)?.to_vec())
+        });
+        let values = values.unwrap();
+        assert!(values.iter().all(|value| *value == values[0]), "torn");
+        values[0]
+    }
+}
+
+#[test]
+fn leader_with_full_disk_exits_and_fails_over() {
+    let Some(disk) = Disk::new(DISK_MIB) else {
+        return;
+    };
+    // With room for one segment alone, no checkpoint can help.
+    disk.add_ballast(BALLAST_MIB + 10);
+    let path = |name: &str| disk.temp_dir.path().join(name).display().to_string();
+    let addresses = ["a", "b", "c"].map(|name| format!("unix:{}", path(name)));
+    let peers = addresses.join(",");
+    let line = |index: usize, heap: &str| {
+        let listen = &addresses[index];
+        format!(
+            "page-server --dir {heap} --listen {listen} --peers {peers} {SEGMENT_SIZE} --every 60min"
+        )
+    };
+    let leader = Member::spawn(disk.namespace.plurix(&line(0, &disk.heap())));
+    let _others = [1, 2].map(|index| Member::start(&line(index, &path(&format!("heap-{index}")))));
+    wait_until("three page servers", || {
+        let list = output(&format!("members list --join {peers}")).stdout;
+        let list = String::from_utf8_lossy(&list).into_owned();
+        list.matches("voter").count() == 2 && list.contains("leader")
+    });
+    let mut station = Station::join(&peers.parse().unwrap(), Options::default()).unwrap();
+    let bytes = station.transaction(|tx| tx.alloc_slice::<u8>(COMMIT_BYTES));
+    let bytes = bytes.unwrap();
+    // More than the disk has.
+    for round in 1..=DISK_MIB + 20 {
+        let fill = |tx: &mut plurix::Transaction<'_>| {
+            tx.get_mut(bytes)?.fill(round as u8);
+            Ok(())
+        };
+        station.transaction(fill).unwrap();
+    }
+    let (code, errors) = leader.wait();
+    assert_eq!(code, Some(1), "{errors}");
+    assert!(
+        errors.contains("another page server takes over"),
+        "{errors}"
+    );
+}
+
+#[test]
+fn full_disk_rejects_commits_until_space_is_freed() {
+    let Some(disk) = Disk::new(DISK_MIB) else {
+        return;
+    };
+    assert_eq!(disk.add_ballast(BALLAST_MIB), BALLAST_MIB * MIB);
+    let server = disk.server();
+    let mut station = disk.station();
+    let counter = Counter::open(&mut station);
+    let mut acked = counter.increment_until_full(&mut station);
+    assert!(acked > 30, "{acked} commits in 40 MiB");
+    let status = json(&format!("status --json --join {}", disk.address()));
+    assert!(status["log_full"].as_u64().unwrap() > 0, "{status}");
+    // Reading and joining go on.
+    assert_eq!(Counter::value(&mut disk.station()), acked);
+
+    // What was answered survives the page server; the refused commit has not happened.
+    server.stop_with(Signal::KILL);
+    let server = disk.server();
+    assert_eq!(Counter::value(&mut disk.station()), acked);
+    acked += counter.increment_until_full(&mut station);
+
+    // The same page server goes on once there is room.
+    disk.remove_ballast();
+    wait_for("room", || counter.increment(&mut station).ok());
+    acked += 1 + counter.increment_until_full(&mut station);
+    assert_eq!(Counter::value(&mut disk.station()), acked);
+    drop(station);
+    let (code, errors) = server.stop_with(Signal::TERM);
+    assert_eq!(code, Some(0), "{errors}");
+    // Whoever looks after the machine was told: short, room, short again.
+    let warnings = errors.lines().filter(|line| line.contains("heap/log"));
+    assert_eq!(warnings.count(), 3, "{errors}");
+    assert!(!errors.contains("panicked"), "{errors}");
+}
+
+#[test]
+fn full_disk_stops_checkpoints_before_commits() {
+    // Beside three segments there is room for the images that are kept, and the next one.
+    let Some(disk) = Disk::new(DISK_MIB + 8) else {
+        return;
+    };
+    let line = disk.server_line(&format!("{SEGMENT_SIZE} --every 20ms"));
+    let (server, _) = Member::spawn_ready(disk.namespace.plurix(&line));
+    let mut station = disk.station();
+    let counter = Counter::open(&mut station);
+    let address = disk.address();
+    let is_checkpointed = || {
+        let status = ledger::status(&address);
+        status
+            .checkpoint
+            .is_some_and(|newest| newest.commit == status.commit)
+    };
+    wait_until("a checkpoint", &is_checkpointed);
+    // Nothing is left for an image; the log has what was set aside for it.
+    assert!(disk.add_ballast(DISK_MIB) < DISK_MIB * MIB);
+    let mut acked = counter.increment_until_full(&mut station);
+    assert!(acked > 10, "{acked} commits in the log's reserve");
+    assert!(!is_checkpointed(), "a checkpoint found room on a full disk");
+    assert_eq!(Counter::value(&mut disk.station()), acked);
+
+    disk.remove_ballast();
+    wait_for("room", || counter.increment(&mut station).ok());
+    acked += 1;
+    wait_until("a checkpoint", &is_checkpointed);
+    wait_until("the log to be shortened", || {
+        acked += u64::from(counter.increment(&mut station).is_ok());
+        let first = disk.file("heap/log/0000000000000001.log");
+        !first.exists()
+    });
+    // It can be led on for much longer than the disk is large.
+    for _ in 0..2 * DISK_MIB {
+        wait_for("room", || counter.increment(&mut station).ok());
+        acked += 1;
+    }
+    drop(station);
+    let (_, errors) = server.stop_with(Signal::KILL);
+    let count_lines = |text: &str| errors.lines().filter(|line| line.contains(text)).count();
+    assert!(
+        count_lines("no checkpoint was taken: no room for") >= 1,
+        "{errors}"
+    );
+    assert!(count_lines("checkpoints are taken again") >= 1, "{errors}");
+    let _server = disk.server();
+    assert_eq!(Counter::value(&mut disk.station()), acked);
+}
+
+#[test]
+fn wal_leaves_space_for_checkpoints() {
+    // Three segments would fit, and then no image.
+    let Some(disk) = Disk::new(61) else {
+        return;
+    };
+    let line = disk.server_line(&format!("{SEGMENT_SIZE} --every 60min --compress none"));
+    let (server, _) = Member::spawn_ready(disk.namespace.plurix(&line));
+    let mut station = disk.station();
+    let counter = Counter::open(&mut station);
+    let commits = 3 * DISK_MIB as u64;
+    (0..commits).for_each(|_| wait_for("room", || counter.increment(&mut station).ok()));
+    drop(station);
+    let (_, errors) = server.stop_with(Signal::KILL);
+    assert_eq!(errors.matches("nearly full").count(), 1, "{errors}");
+    assert!(!errors.contains("no room"), "{errors}");
+    let _server = disk.server();
+    assert_eq!(Counter::value(&mut disk.station()), commits);
+}
+
+#[test]
+fn team_checkpoints_leave_space_for_heap_checkpoints() {
+    let Some(disk) = Disk::new(DISK_MIB + 16) else {
+        return;
+    };
+    let heap = disk.heap();
+    let run = Member::spawn(disk.namespace.plurix(&format!(
+        "run jacobi --side 400 --iterations 5000 --stations 2 --every 10ms --compress none --keep 2 --dir {heap} {SEGMENT_SIZE} --json"
+    )));
+    let (summary, errors) = run.wait_with_output();
+    let summary: serde_json::Value = serde_json::from_str(&summary).expect(&errors);
+    assert_eq!(summary["verified"], true, "{errors}");
+    assert!(errors.contains("nearly full"), "{errors}");
+    assert!(!errors.contains("no room"), "{errors}");
+}
+
+#[test]
+fn run_waits_for_disk_space() {
+    let Some(disk) = Disk::new(DISK_MIB) else {
+        return;
+    };
+    disk.add_ballast(BALLAST_MIB);
+    let server = disk.server();
+    let mut station = disk.station();
+    Counter::open(&mut station).increment_until_full(&mut station);
+    drop(station);
+    server.stop_with(Signal::TERM);
+    // At most one commit of the counter would have fitted; the bank needs some of that size.
+    let (heap, address) = (disk.heap(), disk.address());
+    let run = Member::spawn(disk.namespace.plurix(&format!(
+        "run bank --transfers 5000 --dir {heap} --listen {address} {NO_CHECKPOINTS} --json"
+    )));
+    wait_for("a commit to be refused", || {
+        let status = plurix::status(&address.parse().unwrap(), None).ok()?;
+        (status.log_full > 0).then_some(())
+    });
+    disk.remove_ballast();
+    let (summary, errors) = run.wait_with_output();
+    let summary: serde_json::Value = serde_json::from_str(&summary).expect(&errors);
+    assert_eq!(summary["verified"], true, "{errors}");
+    assert_eq!(summary["deaths"].as_array().unwrap().len(), 0, "{errors}");
+    assert!(errors.contains("heap/log"), "it was not told why: {errors}");
+}
+
+#[test]
+fn startup_reports_disk_too_small_for_segment() {
+    let Some(disk) = Disk::new(100) else {
+        return;
+    };
+    disk.add_ballast(92);
+    let refused = disk.namespace.output(&disk.server_line(""));
+    assert_fails(&refused, 1, &["no room", &disk.heap(), "67108864"]);
+    let heap = disk.heap();
+    let refused = disk.namespace.output(&format!("run bank --dir {heap}"));
+    assert_fails(&refused, 1, &["no room", &heap]);
+    // It left nothing that is in the way of another attempt.
+    disk.remove_ballast();
+    let run = format!("run bank --transfers 10 --json --dir {heap}");
+    assert_eq!(json_of(disk.namespace.plurix(&run))["verified"], true);
+}
+
+#[test]
+fn startup_on_full_disk_fails_without_data_loss() {
+    let Some(disk) = Disk::new(DISK_MIB) else {
+        return;
+    };
+    let server = disk.server();
+    let mut station = disk.station();
+    let counter = Counter::open(&mut station);
+    counter.increment(&mut station).unwrap();
+    drop(station);
+    server.stop_with(Signal::KILL);
+    // It may have made the next segment already, or be making it under another name, and a start would give that back.
+    for file in std::fs::read_dir(disk.file("heap/log")).unwrap() {
+        let file = file.unwrap();
+        if file.file_name() != "0000000000000001.log" {
+            std::fs::remove_file(file.path()).unwrap();
+        }
+    }
+    assert!(disk.add_ballast(DISK_MIB) < DISK_MIB * MIB);
+    let refused = disk.namespace.output(&disk.server_line(SEGMENT_SIZE));
+    assert_fails(&refused, 1, &["cluster", "free some disk space"]);
+    disk.remove_ballast();
+    let _server = disk.server();
+    assert_eq!(Counter::value(&mut disk.station()), 1);
+}

@@ -1,0 +1,243 @@
+//! Several machines: a page server and two stations in networks of their own, joined by links that
+//! can be cut.
+//!
+//! The page server runs on host 0, and station N on host N.
+use std::path::PathBuf;
+use std::process::Output;
+
+use plurix::team::Consistency;
+use plurix_apps::AppCommand;
+use plurix_apps::jacobi::JacobiOptions;
+use plurix_apps::matmul::MatmulOptions;
+use plurix_apps::sor::SorOptions;
+use plurix_apps::team::{Placement, TeamAppArgs, TeamArguments};
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::common::network::Network;
+use crate::common::workload::Workload;
+use crate::common::{
+    self, Member, issue_machine_keys, json, json_of, stderr_text, wait_for, wait_until, write_file,
+};
+
+const PORT: u16 = 7700;
+const SERVER_IP: &str = "10.78.0.1";
+
+/// What the machines know each other by.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Auth {
+    Secret,
+    Keys,
+}
+
+/// Machines that share nothing but a secret or an authority, and the links between them.
+struct Hosts {
+    network: Network,
+    auth: Auth,
+    secret: PathBuf,
+}
+
+impl Hosts {
+    fn new(auth: Auth) -> Option<Self> {
+        let network = Network::new(3)?;
+        let secret = match auth {
+            Auth::Secret => write_file(
+                network.dir(),
+                "secret",
+                b"a secret of sixteen bytes or more\n",
+            ),
+            Auth::Keys => network.dir().join("authority/secret"),
+        };
+        Some(Self {
+            network,
+            auth,
+            secret,
+        })
+    }
+
+    /// What a machine shows to others.
+    fn auth_args(&self, host: usize) -> String {
+        match self.auth {
+            Auth::Secret => {
+                let secret = self.secret.display();
+                format!("--insecure-plain --secret-file {secret}")
+            }
+            Auth::Keys => format!("--keys {}", self.network.host(host).keys.display()),
+        }
+    }
+
+    fn start_server(&self) -> Member {
+        let (dir, credentials) = (self.network.dir().display(), self.auth_args(0));
+        let address = self.address();
+        let command = self.network.host(0).plurix(&format!(
+            "page-server --dir {dir}/heap --listen 0.0.0.0:{PORT} --listen {address} {credentials}"
+        ));
+        Member::spawn_ready(command).0
+    }
+
+    fn start_station(&self, number: usize) -> Member {
+        let credentials = self.auth_args(number);
+        let station = self.network.host(number).plurix(&format!(
+            "station --join {SERVER_IP}:{PORT} --station {number} {credentials}"
+        ));
+        Member::spawn_ready(station).0
+    }
+
+    /// The incarnation of a station that is connected.
+    fn incarnation(&self, number: u64) -> Option<u64> {
+        let (address, secret) = (self.address(), self.secret.display());
+        let line = format!("status --json --join {address} --secret-file {secret}");
+        let status = json_of(common::plurix(&line));
+        let all = status["stations"].as_array().unwrap();
+        let is_match = |entry: &&Value| entry["station"] == number && entry["connected"] == true;
+        all.iter().find(is_match)?["incarnation"].as_u64()
+    }
+
+    /// Where the test itself reaches the page server: all networks share the files.
+    fn address(&self) -> String {
+        format!("unix:{}/socket", self.network.dir().display())
+    }
+
+    /// Runs `plurix` on the first station's host.
+    fn output(&self, arguments: &str) -> Output {
+        self.network.host(1).plurix(arguments).output().unwrap()
+    }
+}
+
+#[test]
+fn bank_survives_kills_and_partition_with_secret() {
+    check_kills_and_partition(Auth::Secret);
+}
+
+#[test]
+fn bank_survives_kills_and_partition_with_keys() {
+    check_kills_and_partition(Auth::Keys);
+}
+
+fn check_kills_and_partition(auth: Auth) {
+    let Some(hosts) = Hosts::new(auth) else {
+        return;
+    };
+    let server = hosts.start_server();
+    let (first, second) = (hosts.start_station(1), hosts.start_station(2));
+    let mut bank = Workload::bank(&hosts.address(), Some(&hosts.secret));
+    bank.wait_for_commits(100);
+
+    // A process dies; over TCP nothing proves that, so the number is free after some silence.
+    let before = hosts.incarnation(1).unwrap();
+    first.stop_with(Signal::KILL);
+    let first = hosts.start_station(1);
+    assert!(hosts.incarnation(1).unwrap() > before);
+    bank.wait_for_commits(100);
+
+    // A link is cut until its station is given up; the other one goes on meanwhile.
+    let before = hosts.incarnation(2).unwrap();
+    hosts.network.detach(2);
+    wait_until("the end of the silent station", || {
+        hosts.incarnation(2).is_none()
+    });
+    bank.wait_for_commits(100);
+    hosts.network.attach(2);
+    let rejoined = wait_for("the station behind the link", || hosts.incarnation(2));
+    assert!(rejoined > before);
+
+    // The page server dies, and comes back on the same directory.
+    server.stop_with(Signal::KILL);
+    let server = hosts.start_server();
+    bank.wait_for_commits(100);
+    bank.finish();
+    let exits = [server.stop_with(Signal::TERM), first.wait(), second.wait()];
+    for (code, errors) in exits {
+        assert_eq!(code, Some(0), "{errors}");
+    }
+}
+
+/// Under each model. One of its stations knows the page server by the loopback address, which leads elsewhere on the other's
+/// machine.
+#[test]
+fn team_forms_with_one_station_on_page_server_host() {
+    let Some(hosts) = Hosts::new(Auth::Secret) else {
+        return;
+    };
+    let _server = hosts.start_server();
+    let credentials = hosts.auth_args(0);
+    let local = format!("station --join 127.0.0.1:{PORT} {credentials}");
+    let _local = Member::spawn_ready(hosts.network.host(0).plurix(&local));
+    let _remote = hosts.start_station(2);
+    let with_model = |model| TeamArguments {
+        model,
+        ..TeamArguments::default()
+    };
+    let (side, iterations) = (64, 100);
+    for command in [
+        AppCommand::Jacobi(TeamAppArgs {
+            program: JacobiOptions { side, iterations },
+            team: with_model(Consistency::Weak),
+        }),
+        AppCommand::Sor(TeamAppArgs {
+            program: SorOptions {
+                side,
+                iterations,
+                ..SorOptions::default()
+            },
+            team: with_model(Consistency::Sequential),
+        }),
+        AppCommand::Matmul(TeamAppArgs {
+            program: MatmulOptions {
+                side,
+                ..MatmulOptions::default()
+            },
+            team: with_model(Consistency::Transactional),
+        }),
+    ] {
+        let app = command.into_app(Placement::new(2)).unwrap();
+        Workload::start(app, &hosts.address(), Some(&hosts.secret)).finish();
+    }
+}
+
+#[test]
+fn remote_host_without_secret_is_rejected() {
+    let Some(hosts) = Hosts::new(Auth::Secret) else {
+        return;
+    };
+    let _server = hosts.start_server();
+    let wrong = write_file(
+        hosts.network.dir(),
+        "wrong",
+        b"another secret of such a length\n",
+    );
+    for secret in [String::new(), format!("--secret-file {}", wrong.display())] {
+        for command in ["station", "status", "shutdown"] {
+            let line = format!("{command} --insecure-plain --join {SERVER_IP}:{PORT} {secret}");
+            let refused = hosts.output(&line);
+            common::assert_fails(&refused, 1, &[SERVER_IP, "secret"]);
+        }
+    }
+}
+
+#[test]
+fn only_keys_from_same_authority_are_accepted() {
+    let Some(hosts) = Hosts::new(Auth::Keys) else {
+        return;
+    };
+    let server = hosts.start_server();
+    let elsewhere = hosts.network.dir().join("elsewhere");
+    json(&format!("keys init {} --json", elsewhere.display()));
+    let foreign_keys = issue_machine_keys(&elsewhere, "node-1", "--host 10.78.0.2");
+    let secret = hosts.secret.display();
+    for (credentials, expected) in [
+        (String::new(), "--insecure-plain"),
+        (format!("--insecure-plain --secret-file {secret}"), "--keys"),
+        (format!("--keys {}", foreign_keys.display()), "authority"),
+    ] {
+        for command in ["station", "status", "shutdown"] {
+            let line = format!("{command} --join {SERVER_IP}:{PORT} {credentials}");
+            let refused = hosts.output(&line);
+            common::assert_fails(&refused, 1, &[SERVER_IP, expected]);
+        }
+    }
+    let line = format!("shutdown --join {SERVER_IP}:{PORT} {}", hosts.auth_args(1));
+    let ended = hosts.output(&line);
+    assert!(ended.status.success(), "{}", stderr_text(&ended));
+    assert_eq!(server.wait().0, Some(0));
+}

@@ -1,0 +1,69 @@
+//! What several page servers do for each other beside keeping the same log: they take turns with checkpoints, and send
+//! pages in the leader's place.
+
+use plurix::net::Address;
+use plurix::{Options, Ptr, Station, Transaction};
+
+use crate::common::http::get;
+use crate::common::{json, wait_for};
+use crate::replication::Servers;
+
+/// Numbers in the heap: 8 MiB, of which a page server keeps 1 MiB in memory.
+const COUNT: usize = 1 << 20;
+const CHUNK: usize = 1 << 16;
+
+fn chunk(numbers: Ptr<[u64]>, at: usize) -> Ptr<[u64]> {
+    numbers.range(at..at + CHUNK).expect("a part of it")
+}
+
+fn write(station: &mut Station) -> Ptr<[u64]> {
+    let alloc = |tx: &mut Transaction<'_>| tx.alloc_slice::<u64>(COUNT);
+    let numbers = station.transaction(alloc).unwrap();
+    for at in (0..COUNT).step_by(CHUNK) {
+        let values: Vec<u64> = (at as u64..).take(CHUNK).collect();
+        let write = |tx: &mut Transaction<'_>| tx.set_slice(chunk(numbers, at), &values);
+        station.transaction(write).unwrap();
+    }
+    numbers
+}
+
+/// How many pages the server with these metrics has sent.
+fn pages_served(metrics: &str) -> u64 {
+    let (_, text) = get(metrics, "/metrics");
+    let mut lines = text.lines();
+    let line = lines.find_map(|line| line.strip_prefix("plurix_pages_served_total "));
+    line.map_or(0, |value| value.parse::<f64>().unwrap() as u64)
+}
+
+#[test]
+fn replicas_rotate_checkpoints_and_serve_follower_reads() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = "--checkpoint independent --every 50ms --cache-bytes 1MiB --metrics 127.0.0.1:0";
+    let (servers, ready) = Servers::start_with(dir.path(), options);
+    let address: Address = servers.addresses().parse().unwrap();
+    let mut writer = Station::join(&address, Options::default()).unwrap();
+    let numbers = write(&mut writer);
+    drop(writer);
+
+    let rotation = wait_for("a checkpoint of everything, and one of each", || {
+        let rotation = json(&format!("checkpoint servers --join {address} --json"));
+        let all = rotation["servers"].as_array()?;
+        let has_checkpoint = |it: &serde_json::Value| it["checkpoint"]["strategy"] == "independent";
+        let is_current = rotation["commit"] == rotation["newest"];
+        (all.len() == 3 && all.iter().all(has_checkpoint) && is_current).then_some(rotation)
+    });
+    assert!(rotation["commit"].as_u64() > Some(16), "{rotation}");
+
+    let mut reader = Station::join(&address, Options::default()).unwrap();
+    for at in (0..COUNT).step_by(CHUNK) {
+        let read = |tx: &mut Transaction<'_>| {
+            let values = tx.get(chunk(numbers, at))?.iter().copied();
+            Ok(values.eq((at as u64..).take(CHUNK)))
+        };
+        assert!(reader.transaction(read).unwrap(), "part at {at}");
+    }
+    let metrics = ready.iter().map(|it| it["metrics"].as_str().unwrap());
+    let served: Vec<u64> = metrics.map(pages_served).collect();
+    let by_followers = served.iter().sum::<u64>() - served.iter().max().unwrap();
+    assert!(by_followers > 256, "{served:?}");
+}

@@ -1,0 +1,546 @@
+//! Several page servers with one heap: each kind of loss, with real processes, while a program runs.
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::common::workload::Workload;
+use crate::common::{Member, assert_fails, flip_bit, json, output, text, wait_for, wait_until};
+
+/// Three page servers, each with a directory.
+pub(crate) struct Servers {
+    dir: PathBuf,
+    /// More for their command lines.
+    options: String,
+    pub(crate) members: Vec<Option<Member>>,
+}
+
+impl Servers {
+    pub(crate) fn start(dir: &Path) -> Self {
+        let mut servers = Self::new(dir, "");
+        servers.start_all();
+        servers
+    }
+
+    fn new(dir: &Path, options: &str) -> Self {
+        let mut servers = Self {
+            dir: dir.to_owned(),
+            options: options.to_owned(),
+            members: Vec::new(),
+        };
+        servers.members.resize_with(3, || None);
+        servers
+    }
+
+    /// Starts all with these options, and returns what each says when it is ready.
+    pub(crate) fn start_with(dir: &Path, options: &str) -> (Self, Vec<Value>) {
+        let mut servers = Self::new(dir, &format!("{options} --json"));
+        servers.start_all();
+        let members = servers.members.iter_mut().flatten();
+        let ready = members.map(Member::next_json).collect();
+        (servers, ready)
+    }
+
+    fn address(&self, index: usize) -> String {
+        format!("unix:{}/{index}.socket", self.dir.display())
+    }
+
+    pub(crate) fn addresses(&self) -> String {
+        let addresses: Vec<_> = (0..3).map(|index| self.address(index)).collect();
+        addresses.join(",")
+    }
+
+    fn heap(&self, index: usize) -> PathBuf {
+        self.dir.join(index.to_string())
+    }
+
+    fn command_line(&self, index: usize) -> String {
+        let (heap, listen, peers) = (self.heap(index), self.address(index), self.addresses());
+        let (heap, options) = (heap.display(), &self.options);
+        format!("page-server --dir {heap} --listen {listen} --peers {peers} {options}")
+    }
+
+    pub(crate) fn launch(&mut self, index: usize) {
+        self.members[index] = Some(Member::start(&self.command_line(index)));
+    }
+
+    /// Starts all, and waits until they have found each other.
+    fn start_all(&mut self) {
+        (0..3).for_each(|index| self.launch(index));
+        self.wait_for_catch_up();
+    }
+
+    /// All page servers, as the one that leads tells.
+    fn list(&self) -> Vec<Value> {
+        let list = output(&format!("members list --join {} --json", self.addresses()));
+        serde_json::from_slice(&list.stdout).unwrap_or_default()
+    }
+
+    /// Waits until three are there and have nearly the whole log.
+    pub(crate) fn wait_for_catch_up(&self) {
+        wait_until("three page servers with the log", || {
+            let list = self.list();
+            let is_caught_up =
+                |server: &Value| server["behind"].as_u64().is_some_and(|it| it < 1000);
+            let is_voter = |server: &Value| server["role"] == "voter" || server["role"] == "leader";
+            list.len() == 3
+                && list
+                    .iter()
+                    .all(|server| is_caught_up(server) && is_voter(server))
+        });
+    }
+
+    pub(crate) fn leader(&self) -> usize {
+        wait_for("a leader", || {
+            let list = self.list();
+            let leader = list.iter().find(|server| server["role"] == "leader")?;
+            (0..3).find(|index| leader["address"] == self.address(*index).as_str())
+        })
+    }
+
+    fn signal(&self, index: usize, signal: Signal) {
+        self.members[index].as_ref().unwrap().signal(signal);
+    }
+}
+
+#[test]
+fn workload_survives_page_server_failures() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut servers = Servers::start(dir.path());
+    let address = servers.addresses();
+    let stations: Vec<_> = (0..2)
+        .map(|_| Member::start_ready(&format!("station --join {address}")).0)
+        .collect();
+    let mut bank = Workload::bank(&address, None);
+    bank.wait_for_commits(100);
+
+    // Its disk is lost with it: an empty one takes its place, and gets the heap from the others.
+    let failed = servers.leader();
+    drop(servers.members[failed].take());
+    fs::remove_dir_all(servers.heap(failed)).unwrap();
+    bank.wait_for_commits(100);
+    servers.launch(failed);
+    servers.wait_for_catch_up();
+
+    // One that is silent is left, and does no harm when it comes back.
+    let silent = servers.leader();
+    servers.signal(silent, Signal::STOP);
+    bank.wait_for_commits(100);
+    servers.signal(silent, Signal::CONT);
+    servers.wait_for_catch_up();
+    bank.wait_for_commits(100);
+
+    // All at once: any two of the three have everything.
+    let leader = servers.leader();
+    servers.members.iter_mut().for_each(|it| drop(it.take()));
+    let absent = leader;
+    (0..3)
+        .filter(|index| *index != absent)
+        .for_each(|index| servers.launch(index));
+    bank.wait_for_commits(100);
+    servers.launch(absent);
+    bank.finish();
+    // Who is not there yet does not hear of the end.
+    servers.wait_for_catch_up();
+    for station in stations {
+        assert_eq!(station.stop_with(Signal::TERM).0, Some(0));
+    }
+    text(&format!("shutdown --join {address}"));
+    for server in servers.members.into_iter().flatten() {
+        assert_eq!(server.wait().0, Some(0));
+    }
+}
+
+#[test]
+fn page_server_is_replaced_while_workload_runs() {
+    let dir = tempfile::tempdir().unwrap();
+    let servers = Servers::start(dir.path());
+    let address = servers.addresses();
+    let (station, _) = Member::start_ready(&format!("station --join {address}"));
+    let mut bank = Workload::bank(&address, None);
+    bank.wait_for_commits(50);
+    let fourth = format!("unix:{}/3.socket", dir.path().display());
+    text(&format!("members add {fourth} --join {address}"));
+    let heap = dir.path().join("3");
+    let (new, _) = Member::start_ready(&format!(
+        "page-server --dir {} --listen {fourth} --peers {address},{fourth}",
+        heap.display()
+    ));
+    wait_until("the fourth one", || {
+        let list = servers.list();
+        list.len() == 4 && list.iter().all(|server| server["role"] != "learner")
+    });
+    let old = servers.leader();
+    text(&format!(
+        "members remove {} --join {address}",
+        servers.address(old)
+    ));
+    wait_until("the end of the first one", || {
+        let list = servers.list();
+        list.len() == 3
+            && list
+                .iter()
+                .all(|it| it["address"] != servers.address(old).as_str())
+    });
+    servers.signal(old, Signal::KILL);
+    bank.wait_for_commits(50);
+    bank.finish();
+    assert_eq!(station.stop_with(Signal::TERM).0, Some(0));
+    assert_eq!(new.stop_with(Signal::TERM).0, Some(0));
+}
+
+#[test]
+fn removal_that_would_lose_quorum_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut servers = Servers::start(dir.path());
+    let all = servers.addresses();
+    let members =
+        |change: &str, server: &str| output(&format!("members {change} {server} --join {all}"));
+    let leader = servers.leader();
+    let (healthy, failed) = ((leader + 1) % 3, (leader + 2) % 3);
+    servers.members[failed] = None;
+    // An unreachable server is only invited, and does not count for the quorum.
+    let absent = format!("unix:{}/absent.socket", dir.path().display());
+    assert!(members("add", &absent).status.success());
+    for server in [healthy, leader] {
+        let refused = members("remove", &servers.address(server));
+        assert_fails(&refused, 1, &["quorum", &servers.address(failed)]);
+    }
+    assert_fails(&members("remove", "typo:7700"), 1, &["not a member"]);
+    for server in [absent, servers.address(failed), servers.address(healthy)] {
+        let removed = members("remove", &server);
+        assert!(removed.status.success(), "{removed:?}");
+    }
+    assert_fails(
+        &members("remove", &servers.address(leader)),
+        1,
+        &["last page server"],
+    );
+}
+
+#[test]
+fn cluster_restarts_at_new_addresses() {
+    let dir = tempfile::tempdir().unwrap();
+    let before = Servers::start(dir.path());
+    drop(Workload::bank(&before.addresses(), None));
+    text(&format!("shutdown --join {}", before.addresses()));
+    let moved = tempfile::tempdir().unwrap();
+    for index in 0..3 {
+        fs::rename(before.heap(index), moved.path().join(index.to_string())).unwrap();
+    }
+    let after = Servers::start(moved.path());
+    wait_until("the new addresses", || {
+        let list = after.list();
+        (0..3).all(|index| {
+            list.iter()
+                .any(|it| it["address"] == after.address(index).as_str())
+        })
+    });
+    let status = json(&format!("status --join {} --json", after.address(0)));
+    assert!(status["commit"].as_u64() > Some(0), "{status}");
+}
+
+#[test]
+fn standalone_server_grows_to_three_replicas() {
+    let dir = tempfile::tempdir().unwrap();
+    let (standalone, address) = Member::server(&dir.path().join("0"), "");
+    drop(Workload::bank(&address, None));
+    let before = json(&format!("status --join {address} --json"))["commit"].as_u64();
+    assert_eq!(standalone.stop_with(Signal::TERM).0, Some(0));
+    let mut servers = Servers::start(dir.path());
+    // None of them takes itself for the only one, the two that got a copy included.
+    for index in [1, 2, 0] {
+        drop(servers.members[index].take());
+        servers.launch(index);
+        servers.wait_for_catch_up();
+        let status = json(&format!("status --join {} --json", servers.addresses()));
+        assert!(status["commit"].as_u64() >= before, "{status}");
+    }
+}
+
+#[test]
+fn last_replica_can_be_forced_to_run_standalone() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut servers = Servers::start(dir.path());
+    drop(Workload::bank(&servers.addresses(), None));
+    let before = json(&format!("status --join {} --json", servers.addresses()));
+    servers.members.iter_mut().for_each(|it| drop(it.take()));
+
+    let heap = servers.heap(2);
+    let line = format!(
+        "page-server --dir {} --listen {}",
+        heap.display(),
+        servers.address(2)
+    );
+    // The others may be in use.
+    assert_fails(&output(&line), 1, &["one of several", "--peers", "--alone"]);
+    let (standalone, _) = Member::start_ready(&format!("{line} --alone"));
+    let now = json(&format!("status --join {} --json", servers.address(2)));
+    // What only the others had may be missing.
+    assert!(now["generation"].as_u64() > before["generation"].as_u64());
+    assert!(now["commit"].as_u64() > Some(0), "{now}");
+    assert_eq!(standalone.stop_with(Signal::TERM).0, Some(0));
+
+    // If they come back all the same, it founds no cluster beside them.
+    (0..2).for_each(|index| servers.launch(index));
+    wait_until("the others", || !servers.list().is_empty());
+    let refounded = output(&format!("{line} --peers {}", servers.addresses()));
+    assert_fails(&refounded, 1, &["has a heap already", "empty directory"]);
+    servers.members.iter_mut().for_each(|it| drop(it.take()));
+
+    // It founds the next cluster, with new ones.
+    fs::rename(&heap, servers.heap(0).with_extension("kept")).unwrap();
+    (0..2).for_each(|index| fs::remove_dir_all(servers.heap(index)).unwrap());
+    fs::rename(servers.heap(0).with_extension("kept"), servers.heap(0)).unwrap();
+    servers.start_all();
+    let later = json(&format!("status --join {} --json", servers.addresses()));
+    assert!(
+        later["commit"].as_u64() >= now["commit"].as_u64(),
+        "{later}"
+    );
+}
+
+#[test]
+fn run_with_three_page_servers_survives_leader_kills() {
+    let summary = json(
+        "run bank --stations 3 --page-servers 3 --transfers 3000 --json --timeout 60s \
+         --kill leader@20ms --kill 1@50ms --kill leader@400ms",
+    );
+    assert_eq!(summary["verified"], true, "{summary}");
+    let line = "run jacobi --stations 2 --side 130 --iterations 400 --timeout 60s --json";
+    let reference = json(line);
+    let with_failure = json(&format!("{line} --page-servers 3 --kill leader@100ms"));
+    let result = |run: &Value| run["facts"]["checksum"].clone();
+    assert_eq!(with_failure["verified"], true, "{with_failure}");
+    assert_eq!(result(&with_failure), result(&reference));
+}
+
+#[test]
+fn corrupt_replica_is_rebuilt_by_snapshot_transfer() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut servers = Servers::start(dir.path());
+    let address = servers.addresses();
+    let (_station, _) = Member::start_ready(&format!("station --join {address}"));
+    let mut bank = Workload::bank(&address, None);
+    bank.wait_for_commits(100);
+    let damaged = servers.leader();
+    drop(servers.members[damaged].take());
+    let segment = fs::read_dir(servers.heap(damaged).join("log")).unwrap();
+    let segment = segment.map(|entry| entry.unwrap().path()).min().unwrap();
+    flip_bit(&segment, |_| 8000);
+    bank.wait_for_commits(100);
+    servers.launch(damaged);
+    servers.wait_for_catch_up();
+    bank.wait_for_commits(100);
+    bank.finish();
+    let server = servers.members[damaged].take().unwrap();
+    let (code, errors) = server.stop_with(Signal::TERM);
+    assert_eq!(code, Some(0), "{errors}");
+    assert!(
+        errors.contains("damaged") && errors.contains("a copy of another"),
+        "{errors}"
+    );
+}
+
+#[test]
+fn any_page_server_serves_read_only_snapshots() {
+    let dir = tempfile::tempdir().unwrap();
+    let servers = Servers::start(dir.path());
+    let address = servers.addresses();
+    let (_station, _) = Member::start_ready(&format!("station --join {address}"));
+    let standalone = dir.path().join("alone");
+    let (_without, no_checkpoint_address) = Member::server(&standalone, "--checkpoint none");
+    let none = output(&format!("roots --snapshot {no_checkpoint_address}"));
+    assert_fails(&none, 1, &["no checkpoint yet"]);
+    let mut bank = Workload::bank(&address, None);
+    bank.wait_for_commits(100);
+    for index in 0..3 {
+        wait_until("a checkpoint with the program's data", || {
+            let line = format!("roots --json --snapshot {}", servers.address(index));
+            let roots = output(&line).stdout;
+            let roots = serde_json::from_slice::<Vec<Value>>(&roots).unwrap_or_default();
+            !roots.is_empty()
+        });
+    }
+
+    let mut options = plurix::Options::default();
+    options.snapshot = true;
+    let mut reader = plurix::Station::join(&address.parse().unwrap(), options).unwrap();
+    let before = reader.snapshot();
+    bank.wait_for_commits(100);
+    reader.latest().unwrap();
+    assert_eq!(reader.snapshot(), before, "it has one state for good");
+    let roots = reader.roots().unwrap();
+    assert!(!roots.is_empty());
+    let error = reader.transaction(|tx| tx.alloc(1u64)).unwrap_err();
+    assert!(error.to_string().contains("only be read"), "{error}");
+    text(&format!("activities --snapshot {}", servers.address(0)));
+    bank.finish();
+}
+
+#[test]
+fn two_page_servers_and_witness_tolerate_one_failure() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    let addresses = ["one", "two", "three"].map(|name| format!("unix:{}.socket", path(name)));
+    let both = format!("{},{}", addresses[0], addresses[1]);
+    let start = |index: usize| {
+        let (heap, listen) = (path(["one", "two"][index]), &addresses[index]);
+        let line = format!("page-server --dir {heap} --listen {listen} --peers {both}");
+        Member::start(&line)
+    };
+    let list = || {
+        let list = output(&format!("members list --join {both} --json")).stdout;
+        serde_json::from_slice::<Vec<Value>>(&list).unwrap_or_default()
+    };
+    let wait_for_members = |count: usize| {
+        wait_until("all of them", || {
+            let list = list();
+            let is_caught_up = |it: &Value| {
+                let roles = ["leader", "voter", "witness"];
+                roles.iter().any(|role| it["role"] == *role) && it["behind"] == 0
+            };
+            list.len() == count && list.iter().all(is_caught_up)
+        });
+    };
+    let mut servers = [start(0), start(1)].map(Some);
+    wait_for_members(2);
+    text(&format!("members add {} --join {both}", addresses[2]));
+    let witness = || {
+        let (dir, listen) = (path("three"), &addresses[2]);
+        let line = format!("witness --dir {dir} --listen {listen} --peers {both}");
+        Member::start_ready(&line).0
+    };
+    let mut third = witness();
+    wait_for_members(3);
+    let (station, _) = Member::start_ready(&format!("station --join {both}"));
+    let mut bank = Workload::bank(&both, None);
+    bank.wait_for_commits(100);
+
+    let leader = list().iter().position(|it| it["role"] == "leader").unwrap();
+    let leader = addresses
+        .iter()
+        .position(|it| list()[leader]["address"] == **it);
+    let leader = leader.unwrap();
+    servers[leader] = None;
+    bank.wait_for_commits(100);
+    servers[leader] = Some(start(leader));
+    wait_until("the one that was lost", || {
+        list().len() == 3 && {
+            let mut all = list().into_iter();
+            all.all(|it| it["role"] != "lost")
+        }
+    });
+    drop(third);
+    bank.wait_for_commits(100);
+    third = witness();
+    bank.finish();
+    let witness_bytes: u64 = fs::read_dir(path("three"))
+        .unwrap()
+        .map(|entry| entry.unwrap().metadata().unwrap().len())
+        .sum();
+    assert!(
+        witness_bytes < 64 << 10,
+        "{witness_bytes} bytes are more than some votes"
+    );
+    for member in [station, third] {
+        assert_eq!(member.stop_with(Signal::TERM).0, Some(0));
+    }
+}
+
+#[test]
+fn invalid_replication_options_are_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path().display();
+    let server = format!("page-server --dir {dir}/heap --listen unix:{dir}/a");
+    let peers = format!("--peers unix:{dir}/a,unix:{dir}/b,unix:{dir}/c");
+    for (line, code, parts) in [
+        (
+            format!("{server} --peers unix:{dir}/b,unix:{dir}/c"),
+            2,
+            ["--peers", "listen"],
+        ),
+        (
+            format!("{server} {peers} --checkpoint none"),
+            2,
+            ["--checkpoint", "one page server"],
+        ),
+        (
+            format!("{server} {peers} --restore 1"),
+            2,
+            ["--restore", "--peers"],
+        ),
+        (
+            format!("{server} --durability replicated"),
+            2,
+            ["--durability", "--peers"],
+        ),
+        (
+            "run bank --page-servers 3 --kill server4@1s".to_owned(),
+            2,
+            ["page server 4", "server3"],
+        ),
+    ] {
+        assert_fails(&output(&line), code, &parts);
+    }
+    let (_server, address) = Member::server(&Path::new(&dir.to_string()).join("alone"), "");
+    let standalone = output(&format!("members list --join {address}"));
+    assert_fails(&standalone, 1, &["only one", "--peers"]);
+}
+
+#[test]
+fn leader_without_quorum_steps_down_until_follower_returns() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut servers = Servers::start(dir.path());
+    let address = servers.addresses();
+    let (_station, _) = Member::start_ready(&format!("station --join {address}"));
+    let mut bank = Workload::bank(&address, None);
+    bank.wait_for_commits(50);
+    let leader = servers.leader();
+    let others: Vec<_> = (0..3).filter(|index| *index != leader).collect();
+    for other in &others {
+        servers.members[*other] = None;
+    }
+    // Nobody is told that something is committed which the next leader may lack.
+    wait_until("that it does not lead any more", || {
+        let status = output(&format!("status --join {}", servers.address(leader)));
+        !status.status.success()
+    });
+    servers.launch(others[0]);
+    bank.wait_for_commits(50);
+    bank.finish();
+}
+
+#[test]
+#[ignore = "delays every fsync, for about a minute"]
+fn slow_fsync_neither_causes_nor_prevents_election() {
+    if !plurix_skip::require_program("strace", &["-V"]) {
+        return;
+    }
+    for durability in ["replicated", "replicated-durable"] {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut servers, _) =
+            Servers::start_with(dir.path(), &format!("--durability {durability}"));
+        let address = servers.addresses();
+        let status = || -> Value {
+            let status = format!("status --join {address} --json");
+            wait_for("a leader", || {
+                serde_json::from_slice(&output(&status).stdout).ok()
+            })
+        };
+        let mut station = crate::common::join(&address);
+        let (leader, term) = (servers.leader(), status()["term"].clone());
+        let _tracers: Vec<_> = servers
+            .members
+            .iter()
+            .flatten()
+            .map(Member::delay_fsync)
+            .collect();
+        station.transaction(|tx| tx.alloc(7u64)).unwrap();
+        text(&format!("checkpoint now --join {address}"));
+        assert_eq!(status()["term"], term, "{durability}");
+        servers.members[leader] = None;
+        assert_ne!(status()["term"], term, "{durability}");
+    }
+}

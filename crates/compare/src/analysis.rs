@@ -1,0 +1,343 @@
+//! What is asked of the outcomes of one study. Each answer is an estimate, with the runs compared round by round, since what a
+//! machine does beside changes from one to the next.
+
+use std::collections::BTreeMap;
+
+use crate::journal::{NO_CHECKPOINTS, Outcome};
+use crate::statistics::{Estimate, geometric_mean};
+
+/// Something that was measured of a run.
+pub(crate) type Metric = fn(&Outcome) -> f64;
+
+/// Its running time.
+pub(crate) const TIME: Metric = |it| it.work_s;
+
+/// The runs of a study that count.
+pub(crate) struct Study<'o> {
+    pub(crate) name: &'o str,
+    all: Vec<&'o Outcome>,
+}
+
+/// Some of them.
+#[derive(Clone)]
+pub(crate) struct Runs<'s, 'o> {
+    study: &'s Study<'o>,
+    selected: Vec<&'o Outcome>,
+}
+
+/// Some of them, each with the one that it is held against.
+pub(crate) struct Pairs<'o>(Vec<[&'o Outcome; 2]>);
+
+impl<'o> Study<'o> {
+    /// That of this name.
+    pub(crate) fn new(name: &'o str, outcomes: &'o [Outcome]) -> Self {
+        let is_valid = |it: &&Outcome| it.study == name && it.error.is_none();
+        let all = outcomes.iter().filter(is_valid).collect();
+        Self { name, all }
+    }
+
+    /// Those without deaths.
+    pub(crate) fn failure_free(&self) -> Runs<'_, 'o> {
+        self.runs(|it| !it.has_failures)
+    }
+
+    /// Those without deaths and checkpoints, with the units that the programs have chosen.
+    pub(crate) fn baseline(&self) -> Runs<'_, 'o> {
+        self.failure_free().strategy(NO_CHECKPOINTS).block_size(0)
+    }
+
+    /// Those without deaths, and with checkpoints.
+    pub(crate) fn checkpointed(&self) -> Runs<'_, 'o> {
+        self.failure_free()
+            .filter(|it| it.strategy != NO_CHECKPOINTS)
+    }
+
+    /// Those in which one station died.
+    pub(crate) fn with_single_failure(&self) -> Runs<'_, 'o> {
+        self.runs(|it| it.has_failures && it.failure_period_s == 0.0)
+    }
+
+    /// Those in which stations died again and again.
+    pub(crate) fn with_periodic_failures(&self) -> Runs<'_, 'o> {
+        self.runs(|it| it.failure_period_s > 0.0)
+    }
+
+    fn runs(&self, predicate: impl Fn(&Outcome) -> bool) -> Runs<'_, 'o> {
+        let (study, selected) = (self, self.all.clone());
+        Runs { study, selected }.filter(predicate)
+    }
+}
+
+impl<'o> Runs<'_, 'o> {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.selected.is_empty()
+    }
+
+    pub(crate) fn filter(&self, predicate: impl Fn(&Outcome) -> bool) -> Self {
+        let selected = self.selected.iter().copied().filter(|it| predicate(it));
+        Self {
+            study: self.study,
+            selected: selected.collect(),
+        }
+    }
+
+    pub(crate) fn program(&self, program: &str) -> Self {
+        self.filter(|it| it.program == program)
+    }
+
+    pub(crate) fn model(&self, model: &str) -> Self {
+        self.filter(|it| it.model == model)
+    }
+
+    pub(crate) fn strategy(&self, strategy: &str) -> Self {
+        self.filter(|it| it.strategy == strategy)
+    }
+
+    pub(crate) fn interval(&self, interval: &str) -> Self {
+        self.filter(|it| it.interval == interval)
+    }
+
+    pub(crate) fn block_size(&self, kib: u32) -> Self {
+        self.filter(|it| it.block_size_kib == kib)
+    }
+
+    /// Those with the most stations, and how many that are.
+    pub(crate) fn largest(&self) -> (Self, u32) {
+        let max = self.values(|it| it.stations).pop().unwrap_or(0);
+        (self.filter(|it| it.stations == max), max)
+    }
+
+    /// Those with the shortest interval, where checkpoints cost most, and what that is.
+    pub(crate) fn most_frequent(&self) -> (Self, &'o str) {
+        let interval = self
+            .intervals()
+            .first()
+            .map_or("", |(interval, _)| interval);
+        (self.interval(interval), interval)
+    }
+
+    /// Which values there are of something, ascending.
+    pub(crate) fn values<T: Ord>(&self, value: impl Fn(&'o Outcome) -> T) -> Vec<T> {
+        let mut values: Vec<T> = self.selected.iter().map(|it| value(it)).collect();
+        values.sort_unstable();
+        values.dedup();
+        values
+    }
+
+    pub(crate) fn programs(&self) -> Vec<&'o str> {
+        self.values(|it| it.program.as_str())
+    }
+
+    /// From weak to transactional, and what there is of that.
+    pub(crate) fn models(&self) -> Vec<&'o str> {
+        const ORDER: [&str; 4] = ["weak", "tso", "sequential", "transactional"];
+        let position = |model: &str| ORDER.iter().position(|it| *it == model);
+        let models = self.values(|it| {
+            (
+                position(&it.model).unwrap_or(ORDER.len()),
+                it.model.as_str(),
+            )
+        });
+        models.into_iter().map(|(_, model)| model).collect()
+    }
+
+    /// None first.
+    pub(crate) fn strategies(&self) -> Vec<&'o str> {
+        let strategies = self.values(|it| (it.strategy != NO_CHECKPOINTS, it.strategy.as_str()));
+        strategies.into_iter().map(|(_, name)| name).collect()
+    }
+
+    /// Ascending, with their seconds; these are zero for those that are sizes.
+    pub(crate) fn intervals(&self) -> Vec<(&'o str, f64)> {
+        // The bits of numbers that are not negative ascend as they do.
+        let intervals = self.values(|it| (it.interval_s.to_bits(), it.interval.as_str()));
+        let intervals = intervals
+            .into_iter()
+            .filter(|(_, interval)| !interval.is_empty());
+        intervals
+            .map(|(bits, interval)| (interval, f64::from_bits(bits)))
+            .collect()
+    }
+
+    /// A figure of these runs; of several in a round, their mean.
+    pub(crate) fn metric(&self, metric: Metric) -> Option<Estimate> {
+        by_round(self.selected.iter().map(|it| (it.round, metric(it))), mean)
+    }
+
+    /// Each with the run of its round that is the same but for what `change` changes.
+    pub(crate) fn paired_with(&self, change: impl Fn(&mut RunKey<'o>)) -> Pairs<'o> {
+        let pair = |it: &&'o Outcome| {
+            let mut wanted = RunKey::of(it);
+            change(&mut wanted);
+            let mut all = self.study.all.iter();
+            Some([*it, *all.find(|other| RunKey::of(other) == wanted)?])
+        };
+        Pairs(self.selected.iter().filter_map(pair).collect())
+    }
+
+    /// Each with the same without checkpoints and deaths.
+    pub(crate) fn paired_with_baseline(&self) -> Pairs<'o> {
+        self.paired_with(|it| {
+            (it.strategy, it.interval, it.failure_period_s) = (NO_CHECKPOINTS, "", None)
+        })
+    }
+
+    /// Each with the same without deaths.
+    pub(crate) fn paired_with_failure_free(&self) -> Pairs<'o> {
+        self.paired_with(|it| it.failure_period_s = None)
+    }
+
+    /// How many times as long these take as without checkpoints and deaths.
+    pub(crate) fn overhead(&self) -> Option<Estimate> {
+        self.paired_with_baseline().ratio(TIME)
+    }
+
+    /// Seconds that one checkpoint costs: what runs take longer, for each that was taken.
+    pub(crate) fn checkpoint_cost(&self) -> Option<Estimate> {
+        let mut rounds = BTreeMap::<u32, (f64, u64)>::new();
+        for [with, without] in self.paired_with_baseline().0 {
+            let (extra_s, taken) = rounds.entry(with.round).or_default();
+            *extra_s += with.work_s - without.work_s;
+            *taken += with.checkpoints_taken;
+        }
+        let rounds = rounds.into_values().filter(|(_, taken)| *taken > 0);
+        Estimate::of(rounds.map(|(extra_s, taken)| extra_s / taken as f64))
+    }
+
+    /// Seconds of work that a death loses: what runs take longer, beside the time until the successor is there.
+    pub(crate) fn work_lost(&self) -> Option<Estimate> {
+        let pairs = self.paired_with_failure_free();
+        pairs.difference(|it| it.work_s - it.recovery_ms / 1e3)
+    }
+}
+
+/// What tells a run from the others of its study.
+#[derive(PartialEq)]
+pub(crate) struct RunKey<'o> {
+    round: u32,
+    program: &'o str,
+    pub(crate) model: &'o str,
+    pub(crate) stations: u32,
+    pub(crate) block_size_kib: u32,
+    pub(crate) strategy: &'o str,
+    interval: &'o str,
+    /// Seconds between them, or zero for one.
+    failure_period_s: Option<f64>,
+}
+
+impl<'o> RunKey<'o> {
+    fn of(outcome: &'o Outcome) -> Self {
+        Self {
+            round: outcome.round,
+            program: &outcome.program,
+            model: &outcome.model,
+            stations: outcome.stations,
+            block_size_kib: outcome.block_size_kib,
+            strategy: &outcome.strategy,
+            interval: &outcome.interval,
+            failure_period_s: outcome.has_failures.then_some(outcome.failure_period_s),
+        }
+    }
+}
+
+impl Pairs<'_> {
+    /// How many times as large a figure is in the first ones; of several in a round, the geometric mean counts.
+    pub(crate) fn ratio(&self, metric: Metric) -> Option<Estimate> {
+        let pairs = self
+            .0
+            .iter()
+            .filter(|pair| pair.iter().all(|it| metric(it) > 0.0));
+        let ratios = pairs.map(|[one, other]| (one.round, metric(one) / metric(other)));
+        by_round(ratios, geometric_mean)
+    }
+
+    /// How much larger it is; of several in a round, the mean counts.
+    pub(crate) fn difference(&self, metric: Metric) -> Option<Estimate> {
+        let pairs = self.0.iter();
+        by_round(
+            pairs.map(|[one, other]| (one.round, metric(one) - metric(other))),
+            mean,
+        )
+    }
+}
+
+/// Makes one value of those of each round: rounds are what is independent of each other.
+fn by_round(
+    values: impl Iterator<Item = (u32, f64)>,
+    combine: fn(Vec<f64>) -> f64,
+) -> Option<Estimate> {
+    let mut rounds = BTreeMap::<u32, Vec<f64>>::new();
+    for (round, value) in values {
+        rounds.entry(round).or_default().push(value);
+    }
+    Estimate::of(rounds.into_values().map(combine))
+}
+
+fn mean(values: Vec<f64>) -> f64 {
+    values.iter().sum::<f64>() / values.len() as f64
+}
+
+/// Those that have an estimate, from the least to the greatest.
+pub(crate) fn ranked<T>(
+    all: impl IntoIterator<Item = (T, Option<Estimate>)>,
+) -> Vec<(T, Estimate)> {
+    let known = all.into_iter().filter_map(|(name, it)| Some((name, it?)));
+    let mut known: Vec<_> = known.collect();
+    known.sort_by(|a, b| a.1.median.total_cmp(&b.1.median));
+    known
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn outcome(round: u32, program: &str, strategy: &str, work_s: f64) -> Outcome {
+        Outcome {
+            round,
+            program: program.to_owned(),
+            model: "weak".to_owned(),
+            strategy: strategy.to_owned(),
+            checkpoints_taken: 2,
+            work_s,
+            ..Outcome::default()
+        }
+    }
+
+    #[test]
+    fn runs_are_paired_within_their_round() {
+        let mut outcomes = Vec::new();
+        for round in 0..7 {
+            // The machine becomes slower and slower.
+            let slowdown = f64::from(1 << round);
+            outcomes.push(outcome(round, "one", NO_CHECKPOINTS, slowdown));
+            outcomes.push(outcome(round, "one", "log", 1.1 * slowdown));
+            outcomes.push(outcome(round, "two", NO_CHECKPOINTS, 5.0 * slowdown));
+            outcomes.push(outcome(round, "two", "log", 5.5 * slowdown));
+            outcomes.push(Outcome {
+                has_failures: true,
+                recovery_ms: 500.0,
+                ..outcome(round, "two", "log", 5.5 * slowdown + 2.0)
+            });
+        }
+        // One that failed says nothing, nor one of another study.
+        let wrong = outcome(3, "one", "log", 0.1);
+        let error = Some("killed".to_owned());
+        outcomes.push(Outcome {
+            error,
+            ..wrong.clone()
+        });
+        let study = "other".to_owned();
+        outcomes.push(Outcome { study, ..wrong });
+        let study = Study::new("", &outcomes);
+        let logs = study.checkpointed().strategy("log");
+        let is_exactly = |it: Option<Estimate>, value: f64| {
+            it.is_some_and(|it| (it.low - value).abs() < 1e-9 && (it.high - value).abs() < 1e-9)
+        };
+        assert!(is_exactly(logs.overhead(), 1.1));
+        assert!(logs.strategy("blocking").overhead().is_none());
+        // 0.6 s longer for four checkpoints, in the quickest round.
+        let cost = logs.checkpoint_cost().expect("it was run");
+        assert!((cost.low - 0.15).abs() < 1e-9);
+        assert!(is_exactly(study.with_single_failure().work_lost(), 1.5));
+    }
+}

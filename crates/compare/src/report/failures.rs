@@ -1,0 +1,180 @@
+//! What deaths cost: one of them, and many, with the interval between checkpoints that is best then.
+
+use super::checkpoints::{curve, groups, rows};
+use super::html::{Page, cell, inline_estimate, ms, number, percent, row};
+use super::plot::Plot;
+use crate::analysis::{Runs, Study, ranked};
+use crate::statistics::{Estimate, daly, young};
+
+/// How often something fails on the machines that the best interval is told for, in hours.
+const HOURS_BETWEEN_FAILURES: [(&str, f64); 3] = [
+    ("a death an hour", 1.0),
+    ("one a day", 24.0),
+    ("one a month", 720.0),
+];
+
+/// Seconds from a death until the successor is a member.
+pub(super) fn recovery_time(runs: &Runs<'_, '_>) -> Option<Estimate> {
+    runs.metric(|it| it.recovery_ms / 1e3)
+}
+
+pub(super) fn write_single_failure(page: &mut Page, study: &Study<'_>) {
+    let runs = study.with_single_failure();
+    if runs.is_empty() {
+        return;
+    }
+    page.heading("What does the death of a station cost?");
+    page.paragraph(
+        "The first station is killed in the middle of a run. Time to recover is from there until its successor is a member. Work \
+         lost is what the run takes longer beside that: to form the team anew, to fetch its pages, and to compute again. Means \
+         over the programs.",
+    );
+    let strategies = runs.strategies();
+    let plot = |title, estimate: fn(&Runs<'_, '_>) -> Option<Estimate>| {
+        let plot = Plot {
+            title,
+            axis: "ms",
+            is_logarithmic: false,
+            series: &strategies,
+        };
+        plot.dots(&groups(&runs, |runs| {
+            Some(estimate(runs)?.map(|it| 1e3 * it))
+        }))
+    };
+    page.figure([
+        plot("time to recover", recovery_time),
+        plot("work lost", |it| it.work_lost()),
+    ]);
+    let programs = runs.programs();
+    let program_columns: Vec<String> = programs.iter().map(|it| format!("of {it}")).collect();
+    let mut header = vec![
+        "memory",
+        "checkpoints",
+        "each",
+        "time to recover",
+        "work lost",
+    ];
+    header.extend(program_columns.iter().map(String::as_str));
+    let mut all = Vec::new();
+    for interval in runs.values(|it| it.interval.as_str()) {
+        all.extend(rows(&runs.interval(interval), |runs| {
+            let lost = programs.iter().map(|it| runs.program(it).work_lost());
+            let estimates = [recovery_time(runs), runs.work_lost()]
+                .into_iter()
+                .chain(lost);
+            row(&[interval], estimates.map(|it| cell(it, ms)))
+        }));
+    }
+    let models = runs.models();
+    all.sort_by_key(|row| models.iter().position(|model| *model == row[0]));
+    page.table(&header, all);
+}
+
+/// The interval that was best under many deaths, beside those that should be.
+pub(super) struct BestInterval<'o> {
+    pub(super) model: &'o str,
+    pub(super) strategy: &'o str,
+    pub(super) program: &'o str,
+    /// From one death to the next, in seconds.
+    pub(super) mtbf: f64,
+    /// Of one checkpoint, in seconds.
+    pub(super) cost: Estimate,
+    /// In seconds,
+    pub(super) measured: f64,
+    /// and how many times as long a run took with that.
+    pub(super) overhead: Estimate,
+}
+
+impl BestInterval<'_> {
+    /// Young's and Daly's, in seconds; none if a checkpoint costs nothing.
+    pub(super) fn predicted(&self, mtbf: f64) -> Option<[f64; 2]> {
+        let cost = self.cost.median;
+        (cost > 0.0).then(|| [young(cost, mtbf), daly(cost, mtbf)])
+    }
+}
+
+/// One for each program, model and strategy that was run under many deaths.
+pub(super) fn best_intervals<'o>(study: &Study<'o>) -> Vec<BestInterval<'o>> {
+    let runs = study
+        .with_periodic_failures()
+        .filter(|it| it.interval_s > 0.0);
+    let cases = runs.values(|it| (it.program.as_str(), it.model.as_str(), it.strategy.as_str()));
+    let best = |(program, model, strategy)| {
+        let runs = runs.program(program).model(model).strategy(strategy);
+        let intervals = runs.intervals().into_iter();
+        let overheads =
+            intervals.map(|(interval, seconds)| (seconds, runs.interval(interval).overhead()));
+        let (measured, overhead) = *ranked(overheads).first()?;
+        let failure_free = study.failure_free().program(program).model(model);
+        Some(BestInterval {
+            model,
+            strategy,
+            program,
+            mtbf: runs.metric(|it| it.failure_period_s)?.median,
+            cost: failure_free.strategy(strategy).checkpoint_cost()?,
+            measured,
+            overhead,
+        })
+    };
+    cases.into_iter().filter_map(best).collect()
+}
+
+pub(super) fn write_periodic_failures(page: &mut Page, study: &Study<'_>) {
+    let all = best_intervals(study);
+    if all.is_empty() {
+        return;
+    }
+    page.heading("How often should checkpoints be taken?");
+    page.paragraph(
+        "Frequent checkpoints cost time, and rare ones lose work. Young (1974) and Daly (2006) tell the best interval from what \
+         one checkpoint costs and how often something fails. Here it is also measured: stations are killed again and again, at \
+         the same times in all runs of a round.",
+    );
+    for best in &all {
+        write_best(page, study, best);
+    }
+}
+
+fn write_best(page: &mut Page, study: &Study<'_>, best: &BestInterval<'_>) {
+    let BestInterval {
+        program,
+        model,
+        strategy,
+        mtbf,
+        ..
+    } = *best;
+    let both = [study.failure_free(), study.with_periodic_failures()];
+    let both = both.map(|runs| runs.program(program).model(model).strategy(strategy));
+    let periodic_label = format!("a death each {mtbf} s");
+    let plot = Plot {
+        title: &format!("{program}, {model} memory, {strategy}"),
+        axis: "times as long",
+        is_logarithmic: true,
+        series: &["no death", &periodic_label],
+    };
+    page.figure([plot.curves("interval, ms", &both.each_ref().map(curve), &[])]);
+    let intervals = both[1].intervals();
+    let mut header = vec![""];
+    header.extend(intervals.iter().map(|(interval, _)| interval));
+    let rows = plot.series.iter().zip(&both).map(|(name, runs)| {
+        let overheads = intervals
+            .iter()
+            .map(|(interval, _)| runs.interval(interval).overhead());
+        row(&[name], overheads.map(|it| cell(it, percent)))
+    });
+    page.table(&header, rows);
+    page.paragraph(&format!(
+        "One checkpoint costs {}. The best intervals, in seconds:",
+        inline_estimate(best.cost, ms)
+    ));
+    let rates = HOURS_BETWEEN_FAILURES.map(|(name, hours)| (name, 3600.0 * hours, None));
+    let rates = [(periodic_label.as_str(), mtbf, Some(best.measured))]
+        .into_iter()
+        .chain(rates);
+    let rows = rates.map(|(name, mtbf, measured)| {
+        let formulas = best.predicted(mtbf);
+        let all = [measured, formulas.map(|it| it[0]), formulas.map(|it| it[1])];
+        row(&[name], all.map(|it| it.map_or("–".to_owned(), number)))
+    });
+    page.table(&["", "measured", "Young", "Daly"], rows);
+}

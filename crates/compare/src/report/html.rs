@@ -1,0 +1,134 @@
+//! HTML that grows, and how figures are written in it. Writing to a string cannot fail.
+
+use std::fmt::Write as _;
+
+use crate::statistics::Estimate;
+
+const STYLE: &str = include_str!("page.css");
+
+/// See the module's text.
+#[derive(Default)]
+pub(super) struct Page(String);
+
+impl Page {
+    pub(super) fn heading(&mut self, text: &str) {
+        let _ = writeln!(self.0, "<h2>{}</h2>", escape(text));
+    }
+
+    pub(super) fn paragraph(&mut self, text: &str) {
+        let _ = writeln!(self.0, "<p>{}</p>", escape(text));
+    }
+
+    /// Paragraphs that stand out.
+    pub(super) fn summary(&mut self, paragraphs: &[String]) {
+        self.0.push_str("<div class=\"abstract\">\n");
+        paragraphs.iter().for_each(|text| self.paragraph(text));
+        self.0.push_str("</div>\n");
+    }
+
+    /// Plots side by side, as far as there is room.
+    pub(super) fn figure(&mut self, plots: impl IntoIterator<Item = String>) {
+        let plots: String = plots.into_iter().collect();
+        let _ = writeln!(self.0, "<figure>{plots}</figure>");
+    }
+
+    pub(super) fn table(&mut self, header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
+        self.0.push_str("<div class=\"wide\"><table>\n<thead><tr>");
+        for name in header {
+            let _ = write!(self.0, "<th>{}</th>", escape(name));
+        }
+        self.0.push_str("</tr></thead>\n");
+        for row in rows {
+            self.0.push_str("<tr>");
+            for cell in row {
+                // Where the truth may be stands below the median, and smaller.
+                let _ = match cell.split_once('\n') {
+                    Some((first, second)) => {
+                        let [first, second] = [first, second].map(escape);
+                        write!(self.0, "<td>{first}<small>{second}</small></td>")
+                    }
+                    None => write!(self.0, "<td>{}</td>", escape(&cell)),
+                };
+            }
+            self.0.push_str("</tr>\n");
+        }
+        self.0.push_str("</table></div>\n");
+    }
+
+    /// Lines that are shown to whoever asks for them.
+    pub(super) fn listing(&mut self, name: &str, lines: &str) {
+        let [name, lines] = [name, lines].map(escape);
+        let _ = writeln!(
+            self.0,
+            "<details><summary>{name}</summary><pre>{lines}</pre></details>"
+        );
+    }
+
+    pub(super) fn finish(self, title: &str) -> String {
+        let (title, body) = (escape(title), self.0);
+        format!(
+            "<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n\
+             <meta name=\"viewport\" content=\"width=device-width\">\n<title>{title}</title>\n\
+             <style>\n{STYLE}</style>\n<h1>{title}</h1>\n{body}</html>\n"
+        )
+    }
+}
+
+fn escape(text: &str) -> String {
+    let text = text.replace('&', "&amp;").replace('<', "&lt;");
+    text.replace('>', "&gt;").replace('"', "&quot;")
+}
+
+/// A row that begins with these names.
+pub(super) fn row(names: &[&str], cells: impl IntoIterator<Item = String>) -> Vec<String> {
+    names
+        .iter()
+        .map(|name| (*name).to_owned())
+        .chain(cells)
+        .collect()
+}
+
+/// An estimate in a table.
+pub(super) fn cell(estimate: Option<Estimate>, format_value: fn(f64) -> String) -> String {
+    estimate.map_or("–".to_owned(), |it| {
+        format!(
+            "{}\n{} to {}",
+            format_value(it.median),
+            format_value(it.low),
+            format_value(it.high)
+        )
+    })
+}
+
+/// An estimate in a sentence.
+pub(super) fn inline_estimate(estimate: Estimate, format_value: fn(f64) -> String) -> String {
+    let [median, low, high] = [estimate.median, estimate.low, estimate.high].map(format_value);
+    format!("{median} ({low} to {high})")
+}
+
+/// 1.053 as "+5.3 %".
+pub(super) fn percent(ratio: f64) -> String {
+    let percent = 100.0 * (ratio - 1.0);
+    format!("{percent:+.0$}\u{a0}%", usize::from(percent.abs() < 10.0))
+}
+
+/// With about three digits.
+pub(super) fn number(value: f64) -> String {
+    let decimals = [100.0, 10.0].iter().filter(|it| value.abs() < **it).count();
+    format!("{value:.decimals$}")
+}
+
+/// Seconds, as milliseconds.
+pub(super) fn ms(seconds: f64) -> String {
+    let ms = 1e3 * seconds;
+    format!("{ms:.0$}\u{a0}ms", usize::from(ms.abs() < 10.0))
+}
+
+/// "a, b and c".
+pub(super) fn list<S: AsRef<str>>(items: &[S]) -> String {
+    let items: Vec<&str> = items.iter().map(AsRef::as_ref).collect();
+    match items.split_last() {
+        Some((last, rest)) if !rest.is_empty() => format!("{} and {last}", rest.join(", ")),
+        _ => items.concat(),
+    }
+}

@@ -1,0 +1,150 @@
+//! The checkpoints of all stations, what each hangs on, and which of them a death undoes.
+//!
+//! A station's *interval* is what it does from one checkpoint to the next. If one thing had to come before another, the
+//! interval of the latter hangs on that of the former: undone is either both, the latter alone, or neither. What is left
+//! is the newest recovery line that there is (Wang, Chung, Lin, Fuchs, "Consistent Global Checkpoints That Contain a Given
+//! Set of Local Checkpoints", 1997).
+
+use rustc_hash::FxHashMap;
+
+use crate::last_access::IntervalId;
+
+#[derive(Debug, Default)]
+struct Interval {
+    start_time: u64,
+    /// Numbers that order checkpoints of all stations, for strategies that need them.
+    ordinal: u32,
+    /// For other stations, the first of their intervals that hangs on this one.
+    dependents: FxHashMap<u32, u32>,
+}
+
+/// See the module's text.
+#[derive(Debug)]
+pub(crate) struct DependencyGraph {
+    /// For each station, in order; the last one is still going on.
+    stations: Vec<Vec<Interval>>,
+}
+
+/// What a death undoes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Rollback {
+    /// For each station the first interval that it has to do again, if any.
+    pub(crate) from: Vec<Option<u32>>,
+}
+
+impl DependencyGraph {
+    pub(crate) fn new(stations: usize) -> Self {
+        let initial = || vec![Interval::default()];
+        let stations = (0..stations).map(|_| initial()).collect();
+        Self { stations }
+    }
+
+    /// What a station does now is of this interval.
+    pub(crate) fn current_interval(&self, station: u32) -> IntervalId {
+        let interval = self.stations[station as usize].len() as u32 - 1;
+        IntervalId { station, interval }
+    }
+
+    pub(crate) fn ordinal(&self, id: IntervalId) -> u32 {
+        self.stations[id.station as usize][id.interval as usize].ordinal
+    }
+
+    pub(crate) fn start_time(&self, id: IntervalId) -> u64 {
+        self.stations[id.station as usize][id.interval as usize].start_time
+    }
+
+    /// A station takes a checkpoint.
+    pub(crate) fn checkpoint(&mut self, station: u32, now: u64, ordinal: u32) {
+        self.stations[station as usize].push(Interval {
+            start_time: now,
+            ordinal,
+            dependents: FxHashMap::default(),
+        });
+    }
+
+    /// Something had to come before something else.
+    pub(crate) fn add_dependency(&mut self, after: IntervalId, before: IntervalId) {
+        let interval = &mut self.stations[before.station as usize][before.interval as usize];
+        let first = interval
+            .dependents
+            .entry(after.station)
+            .or_insert(after.interval);
+        *first = (*first).min(after.interval);
+    }
+
+    /// What is to be done again if a station dies now, and goes back to its last checkpoint.
+    pub(crate) fn rollback(&self, failed: u32) -> Rollback {
+        let mut from: Vec<Option<u32>> = vec![None; self.stations.len()];
+        let mut next = vec![self.current_interval(failed)];
+        while let Some(IntervalId { station, interval }) = next.pop() {
+            let known = from[station as usize];
+            if known.is_some_and(|known| known <= interval) {
+                continue;
+            }
+            from[station as usize] = Some(interval);
+            let intervals = &self.stations[station as usize];
+            let end = known.map_or(intervals.len(), |known| known as usize);
+            for discarded in &intervals[interval as usize..end] {
+                next.extend(
+                    discarded
+                        .dependents
+                        .iter()
+                        .map(|(&station, &interval)| IntervalId { station, interval }),
+                );
+            }
+        }
+        Rollback { from }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    const STATIONS: u32 = 3;
+
+    proptest! {
+        /// All lines are tried, and the newest consistent one is found.
+        #[test]
+        fn rollback_finds_the_latest_recovery_line(
+            steps in prop::collection::vec((0..STATIONS, prop::option::of(0..STATIONS)), 0..24),
+            failed in 0..STATIONS,
+        ) {
+            let mut graph = DependencyGraph::new(STATIONS as usize);
+            let mut pairs = Vec::new();
+            for (now, (station, other)) in steps.into_iter().enumerate() {
+                match other {
+                    None if graph.current_interval(station).interval < 4 => graph.checkpoint(station, now as u64, 0),
+                    Some(other) if other != station => {
+                        let (before, after) = (graph.current_interval(other), graph.current_interval(station));
+                        graph.add_dependency(after, before);
+                        pairs.push((before, after));
+                    }
+                    _ => {}
+                }
+            }
+            // A line keeps so many intervals of each station.
+            let all = |station| graph.current_interval(station).interval + 1;
+            let is_kept = |line: &[u32; 3], it: &IntervalId| it.interval < line[it.station as usize];
+            let mut newest = [0; 3];
+            for a in 0..=all(0) {
+                for b in 0..=all(1) {
+                    for c in 0..=all(2) {
+                        let line = [a, b, c];
+                        let loses_own = line[failed as usize] < all(failed);
+                        let mut pairs = pairs.iter();
+                        let is_consistent = pairs.all(|(before, after)| !is_kept(&line, after) || is_kept(&line, before));
+                        if loses_own && is_consistent {
+                            // Two that fit together fit with each other's newer parts, too.
+                            newest = std::array::from_fn(|index| newest[index].max(line[index]));
+                        }
+                    }
+                }
+            }
+            let rollback = graph.rollback(failed);
+            let found: Vec<_> = (0..STATIONS).map(|it| rollback.from[it as usize].unwrap_or(all(it))).collect();
+            prop_assert_eq!(found, newest);
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! Which station has touched which memory last, and at which of its checkpoints it was then.
+//!
+//! Neighbouring bytes with the same past are one piece, so that this grows with how a program parts its memory, and not
+//! with how much it has.
+
+use std::collections::BTreeMap;
+
+use crate::script::Access;
+
+/// A station, and how many checkpoints it had taken.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct IntervalId {
+    pub(crate) station: u32,
+    pub(crate) interval: u32,
+}
+
+/// What an access moves.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct AccessBytes {
+    /// Bytes that another station had written, and this one had not read since.
+    pub(crate) received: u64,
+    /// Bytes that this station changes for the first time since its last checkpoint.
+    pub(crate) changed: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Extent {
+    end: u64,
+    writer: Option<IntervalId>,
+    /// Who has read what was written last, by station, and when for the last time.
+    readers: Vec<IntervalId>,
+}
+
+/// See the module's text.
+#[derive(Debug)]
+pub(crate) struct AccessMap {
+    /// By their first bytes; there is no gap.
+    extents: BTreeMap<u64, Extent>,
+}
+
+impl AccessMap {
+    pub(crate) fn new() -> Self {
+        let all = Extent {
+            end: u64::MAX,
+            writer: None,
+            readers: Vec::new(),
+        };
+        let extents = BTreeMap::from([(0, all)]);
+        Self { extents }
+    }
+
+    /// Finds whose accesses must have been before this one: who has written what it touches, and for a store whoever has
+    /// read it, too. For they would find something else if they did it again, and others did not.
+    pub(crate) fn find_conflicts(
+        &self,
+        station: u32,
+        access: &Access,
+        found: &mut Vec<IntervalId>,
+    ) {
+        found.clear();
+        if access.range.is_empty() {
+            return;
+        }
+        let first = self.extents.range(..=access.range.start).next_back();
+        let begin = first.map_or(0, |(begin, _)| *begin);
+        for (_, extent) in self.extents.range(begin..access.range.end) {
+            found.extend(extent.writer);
+            if access.is_write {
+                found.extend(&extent.readers);
+            }
+        }
+        found.retain(|id| id.station != station);
+        found.sort_unstable();
+        found.dedup();
+    }
+
+    /// The access happens.
+    pub(crate) fn record(&mut self, by: IntervalId, access: &Access) -> AccessBytes {
+        let range = access.range.clone();
+        let mut counts = AccessBytes::default();
+        if range.is_empty() {
+            return counts;
+        }
+        self.split_at(range.start);
+        self.split_at(range.end);
+        for (begin, extent) in self.extents.range_mut(range.clone()) {
+            let bytes = extent.end - begin;
+            let position = extent
+                .readers
+                .binary_search_by_key(&by.station, |it| it.station);
+            let is_remote = extent.writer.is_some_and(|it| it.station != by.station);
+            if is_remote && position.is_err() {
+                counts.received += bytes;
+            }
+            if access.is_write {
+                if extent.writer != Some(by) {
+                    counts.changed += bytes;
+                }
+            } else {
+                match position {
+                    Ok(at) => extent.readers[at] = by,
+                    Err(at) => extent.readers.insert(at, by),
+                }
+            }
+        }
+        if access.is_write {
+            let starts: Vec<u64> = self.extents.range(range.clone()).map(|it| *it.0).collect();
+            for start in starts {
+                self.extents.remove(&start);
+            }
+            let written = Extent {
+                end: range.end,
+                writer: Some(by),
+                readers: Vec::new(),
+            };
+            self.extents.insert(range.start, written);
+        }
+        self.coalesce(range.start, range.end);
+        counts
+    }
+
+    /// Sees to it that a piece begins there.
+    fn split_at(&mut self, at: u64) {
+        let (begin, extent) = self
+            .extents
+            .range_mut(..=at)
+            .next_back()
+            .expect("pieces begin with the first byte");
+        if *begin < at && at < extent.end {
+            let following = extent.clone();
+            extent.end = at;
+            self.extents.insert(at, following);
+        }
+    }
+
+    /// Makes one of neighbours that have become alike, from the one before `begin` to that at `end`.
+    fn coalesce(&mut self, begin: u64, end: u64) {
+        let first = self.extents.range(..begin).next_back().map(|it| *it.0);
+        let mut last = first.unwrap_or(begin);
+        let following: Vec<u64> = self.extents.range(last + 1..=end).map(|it| *it.0).collect();
+        for at in following {
+            let (one, other) = (&self.extents[&last], &self.extents[&at]);
+            let are_equal = one.writer == other.writer && one.readers == other.readers;
+            if !are_equal {
+                last = at;
+                continue;
+            }
+            let merged_end = self.extents.remove(&at).map(|extent| extent.end);
+            if let (Some(end), Some(one)) = (merged_end, self.extents.get_mut(&last)) {
+                one.end = end;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn interval_id(station: u32, interval: u32) -> IntervalId {
+        IntervalId { station, interval }
+    }
+
+    fn access(range: std::ops::Range<u64>, writes: bool) -> Access {
+        Access {
+            range,
+            is_write: writes,
+        }
+    }
+
+    /// What is known of each byte by itself.
+    #[derive(Default, Clone, PartialEq)]
+    struct Byte {
+        writer: Option<IntervalId>,
+        readers: Vec<IntervalId>,
+    }
+
+    proptest! {
+        #[test]
+        fn extents_match_a_per_byte_model(
+            accesses in prop::collection::vec((0_u32..3, 0_u32..3, 0_u64..40, 0_u64..20, any::<bool>()), 1..40)
+        ) {
+            let mut memory = AccessMap::new();
+            let mut bytes = vec![Byte::default(); 64];
+            let mut found = Vec::new();
+            for (station, interval, begin, length, writes) in accesses {
+                let access = access(begin..begin + length, writes);
+                let by = interval_id(station, interval);
+                memory.find_conflicts(station, &access, &mut found);
+                let touched = &mut bytes[begin as usize..(begin + length) as usize];
+                let mut expected: Vec<IntervalId> = touched
+                    .iter()
+                    .flat_map(|byte| {
+                        let readers = byte.readers.iter().filter(|_| writes);
+                        byte.writer.iter().chain(readers).copied()
+                    })
+                    .filter(|it| it.station != station)
+                    .collect();
+                expected.sort_unstable();
+                expected.dedup();
+                prop_assert_eq!(&found, &expected);
+                let mut counts = AccessBytes::default();
+                for byte in touched {
+                    let has_read = byte.readers.iter().any(|it| it.station == station);
+                    let is_remote = byte.writer.is_some_and(|it| it.station != station);
+                    counts.received += u64::from(is_remote && !has_read);
+                    if writes {
+                        counts.changed += u64::from(byte.writer != Some(by));
+                        *byte = Byte { writer: Some(by), readers: Vec::new() };
+                    } else {
+                        byte.readers.retain(|it| it.station != station);
+                        byte.readers.push(by);
+                    }
+                }
+                prop_assert_eq!(memory.record(by, &access), counts);
+            }
+            // As few pieces as there can be.
+            let mut extents = memory.extents.values();
+            let mut before = extents.next().expect("there is always one");
+            for extent in extents {
+                let are_equal = before.writer == extent.writer && before.readers == extent.readers;
+                prop_assert!(!are_equal, "{:?}", memory.extents);
+                before = extent;
+            }
+        }
+    }
+}

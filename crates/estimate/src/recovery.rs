@@ -1,0 +1,298 @@
+//! Plays a program with one strategy: takes checkpoints, remembers what hangs on what, and has stations die.
+
+use plurix::team::Event;
+
+use crate::dependency_graph::DependencyGraph;
+use crate::last_access::{AccessMap, IntervalId};
+use crate::schedule::{self, Observer};
+use crate::script::Access;
+use crate::{Error, Estimate, Settings, Strategy};
+
+/// Spreads any number of things evenly: the golden section of a circle, again and again.
+fn low_discrepancy(index: u64, over: u64) -> u64 {
+    const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
+    let fraction = u128::from(index.wrapping_mul(GOLDEN));
+    ((fraction * u128::from(over)) >> 64) as u64
+}
+
+struct Simulator {
+    strategy: Strategy,
+    memory: AccessMap,
+    graph: DependencyGraph,
+    /// Work between two checkpoints of a station.
+    period: u64,
+    /// When each station takes its next one.
+    due: Vec<u64>,
+    /// The moments of deaths to come, the next one last.
+    failures: Vec<u64>,
+    failure_count: u64,
+    /// Who had touched the same memory before.
+    conflicts: Vec<IntervalId>,
+    totals: Totals,
+}
+
+/// Over all stations, and over all deaths.
+#[derive(Debug, Default)]
+struct Totals {
+    checkpoints: u64,
+    forced: u64,
+    saved_bytes: u64,
+    logged_bytes: u64,
+    stations_rolled_back: u64,
+    /// In picoseconds, of which 64 bits hold no more than some months.
+    work_lost: u128,
+    checkpoints_lost: u64,
+    restarts: u64,
+}
+
+pub(crate) fn simulate_recovery(
+    workers: &[Vec<Event>],
+    strategy: Strategy,
+    settings: Settings,
+) -> Result<Estimate, Error> {
+    let end = schedule::run(workers, &mut NoObserver)?;
+    let period = (end / u64::from(settings.checkpoints.max(1))).max(1);
+    let stations = workers.len() as u64;
+    let failures = u64::from(settings.failures);
+    let mut failure_times: Vec<_> = (1..=failures)
+        .map(|index| end / 2 + low_discrepancy(index, end / 2))
+        .collect();
+    failure_times.sort_unstable_by(|a, b| b.cmp(a));
+    let due = |station| match strategy {
+        Strategy::Coordinated => period,
+        _ => low_discrepancy(station + 1, period),
+    };
+    let mut simulator = Simulator {
+        strategy,
+        memory: AccessMap::new(),
+        graph: DependencyGraph::new(workers.len()),
+        period,
+        due: (0..stations).map(due).collect(),
+        failures: failure_times,
+        failure_count: 0,
+        conflicts: Vec::new(),
+        totals: Totals::default(),
+    };
+    schedule::run(workers, &mut simulator)?;
+    Ok(simulator.estimate())
+}
+
+/// Nothing but the work itself.
+struct NoObserver;
+
+impl Observer for NoObserver {
+    fn on_access(&mut self, _: u32, _: u64, _: &Access) {}
+}
+
+impl Observer for Simulator {
+    fn on_access(&mut self, station: u32, now: u64, access: &Access) {
+        while let Some(failure_time) = self.failures.pop_if(|failure_time| *failure_time <= now) {
+            // Who waits takes checkpoints, too.
+            (0..self.due.len() as u32).for_each(|it| self.take_due_checkpoints(it, failure_time));
+            self.simulate_failure(failure_time);
+        }
+        self.take_due_checkpoints(station, now);
+        self.memory
+            .find_conflicts(station, access, &mut self.conflicts);
+        if self.strategy == Strategy::Induced {
+            let ordinals = self.conflicts.iter().map(|it| self.graph.ordinal(*it));
+            let newest = ordinals.max().unwrap_or(0);
+            if newest > self.graph.ordinal(self.graph.current_interval(station)) {
+                self.totals.forced += 1;
+                self.checkpoint(station, now, newest);
+            }
+        }
+        let by = self.graph.current_interval(station);
+        for before in &self.conflicts {
+            self.graph.add_dependency(by, *before);
+        }
+        let counts = self.memory.record(by, access);
+        self.totals.saved_bytes += counts.changed;
+        if self.strategy == Strategy::Logged {
+            self.totals.logged_bytes += counts.received;
+        }
+    }
+}
+
+impl Simulator {
+    /// Takes those that were due before this station does something.
+    fn take_due_checkpoints(&mut self, station: u32, now: u64) {
+        if self.due[station as usize] > now {
+            return;
+        }
+        // What all have done until now is a line that fits together.
+        let stations = match self.strategy {
+            Strategy::Coordinated => 0..self.due.len() as u32,
+            _ => station..station + 1,
+        };
+        for station in stations {
+            let due = &mut self.due[station as usize];
+            // Since the last one of them it has done nothing that others see.
+            let last = *due + (now - *due) / self.period * self.period;
+            *due = last + self.period;
+            let ordinal = self.graph.ordinal(self.graph.current_interval(station)) + 1;
+            self.checkpoint(station, last, ordinal);
+        }
+    }
+
+    fn checkpoint(&mut self, station: u32, now: u64, ordinal: u32) {
+        self.totals.checkpoints += 1;
+        self.graph.checkpoint(station, now, ordinal);
+    }
+
+    /// The next station dies, for a moment.
+    fn simulate_failure(&mut self, now: u64) {
+        self.failure_count += 1;
+        let failed = low_discrepancy(self.failure_count, self.due.len() as u64) as u32;
+        let from = match self.strategy {
+            Strategy::Logged => vec![(failed, self.graph.current_interval(failed).interval)],
+            Strategy::Coordinated => {
+                let all = 0..self.due.len() as u32;
+                all.map(|it| (it, self.graph.current_interval(it).interval))
+                    .collect()
+            }
+            Strategy::Independent | Strategy::Induced => {
+                let rollback = self.graph.rollback(failed).from;
+                let rollback = rollback.into_iter().zip(0..);
+                rollback
+                    .filter_map(|(from, station)| Some((station, from?)))
+                    .collect()
+            }
+        };
+        let mut furthest = 0;
+        for &(station, interval) in &from {
+            self.totals.work_lost +=
+                u128::from(now - self.graph.start_time(IntervalId { station, interval }));
+            furthest = furthest.max(self.graph.current_interval(station).interval - interval);
+        }
+        self.totals.stations_rolled_back += from.len() as u64;
+        self.totals.checkpoints_lost += u64::from(furthest);
+        let is_restart = from.iter().any(|(_, interval)| *interval == 0);
+        self.totals.restarts += u64::from(is_restart);
+    }
+
+    fn estimate(&self) -> Estimate {
+        let mean = |sum: u64, count: u64| sum as f64 / count.max(1) as f64;
+        let stations = self.due.len() as u64;
+        let Totals {
+            checkpoints,
+            forced,
+            saved_bytes,
+            logged_bytes,
+            stations_rolled_back,
+            work_lost,
+            checkpoints_lost,
+            restarts,
+        } = self.totals;
+        Estimate {
+            strategy: self.strategy,
+            checkpoints: mean(checkpoints, stations),
+            forced: mean(forced, stations),
+            saved_bytes,
+            logged_bytes,
+            stations_rolled_back: mean(stations_rolled_back, self.failure_count),
+            work_lost: work_lost as f64
+                / self.failure_count.max(1) as f64
+                / (stations as f64 * self.period as f64),
+            checkpoints_lost: mean(checkpoints_lost, self.failure_count),
+            restart_fraction: mean(restarts, self.failure_count),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SETTINGS: Settings = Settings {
+        checkpoints: 20,
+        failures: 100,
+    };
+
+    #[test]
+    fn work_lost_is_independent_of_the_time_scale() {
+        let settings = Settings {
+            failures: 10_000,
+            ..SETTINGS
+        };
+        let work_lost = |microseconds| {
+            let phase = [
+                Event::Write(0, 64),
+                Event::Compute(microseconds),
+                Event::EndPhase,
+            ];
+            let workers = vec![phase.repeat(200); 100];
+            let found = simulate_recovery(&workers, Strategy::Coordinated, settings);
+            found.expect("all come to their end").work_lost
+        };
+        // A fifth of a second, and an hour.
+        let (short, long) = (work_lost(1000), work_lost(18_000_000));
+        assert!(short > 0.0 && (short - long).abs() < 0.01, "{short} {long}");
+    }
+
+    /// Workers in a row that read what their neighbours have written in the phase before.
+    fn stencil(workers: u64, phases: usize) -> Vec<Vec<Event>> {
+        let own = |worker: u64| 6400 * (worker + 1);
+        let phase = |worker: u64| {
+            [
+                Event::Read(own(worker) - 64, 64),
+                Event::Read(own(worker) + 6400, 64),
+                Event::Barrier,
+                Event::Write(own(worker), 6400),
+                Event::EndPhase,
+            ]
+        };
+        let events_of = |worker| std::iter::repeat_n(phase(worker), phases).flatten();
+        (0..workers)
+            .map(|worker| events_of(worker).collect())
+            .collect()
+    }
+
+    fn estimates(workers: &[Vec<Event>]) -> [Estimate; 4] {
+        Strategy::ALL.map(|strategy| {
+            let found = estimate(workers, strategy, SETTINGS);
+            found.expect("the workers come to their end")
+        })
+    }
+
+    use crate::estimate;
+
+    #[test]
+    fn sharing_causes_domino_effect_only_with_independent_checkpoints() {
+        let [coordinated, independent, induced, logged] = estimates(&stencil(8, 400));
+        assert_eq!(coordinated.stations_rolled_back, 8.0);
+        assert!(
+            (0.4..0.6).contains(&coordinated.work_lost),
+            "{coordinated:?}"
+        );
+        assert_eq!(coordinated.checkpoints_lost, 0.0);
+        // Each checkpoint is spoilt by one of a neighbour, whose own is spoilt again.
+        assert!(independent.restart_fraction > 0.9, "{independent:?}");
+        assert!(independent.work_lost > 10.0, "{independent:?}");
+        assert_eq!(induced.restart_fraction, 0.0);
+        assert!(
+            induced.work_lost < 2.0 && induced.forced > 0.0,
+            "{induced:?}"
+        );
+        assert_eq!(logged.stations_rolled_back, 1.0);
+        assert!(
+            logged.work_lost < 0.1 && logged.logged_bytes > 0,
+            "{logged:?}"
+        );
+        assert_eq!(coordinated.logged_bytes, 0);
+    }
+
+    #[test]
+    fn station_without_sharing_rolls_back_alone() {
+        let disjoint: Vec<_> = (0..5)
+            .map(|worker| vec![Event::Write(640 * worker, 640); 500])
+            .collect();
+        let [_, independent, induced, logged] = estimates(&disjoint);
+        for found in [&independent, &induced, &logged] {
+            assert_eq!(found.stations_rolled_back, 1.0, "{found:?}");
+            assert_eq!(found.forced, 0.0, "{found:?}");
+            assert!(found.work_lost < 0.2, "{found:?}");
+            assert_eq!(found.logged_bytes, 0, "{found:?}");
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Which bytes of a page a worker has stored to. A trace has no values, so all of them count as changed.
+
+use std::ops::Range;
+
+use plurix_wire::{CACHE_LINE_BYTES, CACHE_LINES_PER_PAGE};
+
+/// A bit for each byte, line by line.
+#[derive(Debug, Clone)]
+pub(super) struct DirtyBytes([u64; CACHE_LINES_PER_PAGE]);
+
+impl Default for DirtyBytes {
+    fn default() -> Self {
+        Self([0; _])
+    }
+}
+
+impl DirtyBytes {
+    pub(super) fn add(&mut self, mut bytes: Range<usize>) {
+        while !bytes.is_empty() {
+            let first = bytes.start % CACHE_LINE_BYTES;
+            let count = bytes.len().min(CACHE_LINE_BYTES - first);
+            self.0[bytes.start / CACHE_LINE_BYTES] |=
+                u64::MAX >> (CACHE_LINE_BYTES - count) << first;
+            bytes.start += count;
+        }
+    }
+
+    /// Bit `i` is for byte `i` of the line.
+    pub(super) fn cache_line_masks(&self) -> impl Iterator<Item = u64> {
+        self.0.iter().copied()
+    }
+
+    /// The bytes, ascending; no run leaves its line.
+    pub(super) fn ranges(&self) -> impl Iterator<Item = Range<usize>> {
+        self.cache_line_masks()
+            .enumerate()
+            .flat_map(|(line, mut rest)| {
+                std::iter::from_fn(move || {
+                    let first = (rest != 0).then(|| rest.trailing_zeros())?;
+                    let end = first + (rest >> first).trailing_ones();
+                    rest &= u64::MAX.unbounded_shl(end);
+                    Some(
+                        line * CACHE_LINE_BYTES + first as usize
+                            ..line * CACHE_LINE_BYTES + end as usize,
+                    )
+                })
+            })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranges_cover_exactly_the_added_bytes() {
+        let mut dirty = DirtyBytes::default();
+        [60..130, 3..5, 5..6, 4095..4096]
+            .into_iter()
+            .for_each(|it| dirty.add(it));
+        let ranges: Vec<_> = dirty.ranges().collect();
+        assert_eq!(ranges, [3..6, 60..64, 64..128, 128..130, 4095..4096]);
+    }
+}

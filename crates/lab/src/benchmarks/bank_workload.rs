@@ -1,0 +1,66 @@
+//! A heap full of accounts, and a bank that works on a twentieth of its pages.
+
+use plurix::{Ptr, Station};
+use plurix_apps::bank::SplitMix64;
+use plurix_wire::{CACHE_LINE_BYTES, PAGE_BYTES};
+
+use super::heap_layout::{self, page_slice, word_at};
+
+/// Accounts that a page holds for the bank, each in a line of its own.
+const ACCOUNTS_PER_PAGE: u64 = (PAGE_BYTES / CACHE_LINE_BYTES) as u64;
+/// One page in so many belongs to the bank: 5 %.
+const PAGE_STRIDE: u64 = 20;
+/// Balances are below this: most of the eight bytes are zero, as in any bank.
+const MAX_BALANCE: u64 = 1 << 20;
+
+/// Writes all words of `pages` pages: balances that `seed` chooses.
+pub(crate) fn fill(station: &mut Station, pages: u64, seed: u64) -> plurix::Result<()> {
+    let mut random = SplitMix64::new(seed);
+    heap_layout::fill(station, pages, || 1 + random.next_below(MAX_BALANCE))
+}
+
+/// Accounts on pages that are spread evenly over the heap.
+#[derive(Debug, Clone)]
+pub(crate) struct Bank {
+    pub(crate) pages: u64,
+    random: SplitMix64,
+}
+
+impl Bank {
+    /// In a heap of `heap_pages` that were filled.
+    pub(crate) fn new(heap_pages: u64, seed: u64) -> Self {
+        Self {
+            pages: heap_pages / PAGE_STRIDE,
+            random: SplitMix64::new(seed),
+        }
+    }
+
+    /// Fetches all its pages.
+    pub(crate) fn warm_cache(&self, station: &mut Station) -> plurix::Result<()> {
+        (0..self.pages).try_for_each(|page| {
+            let page = page_slice(page * PAGE_STRIDE, 1);
+            station.transaction(|tx| tx.get(page).map(drop))
+        })
+    }
+
+    /// Moves money from one account to another.
+    pub(crate) fn transfer(&mut self, station: &mut Station) -> plurix::Result<()> {
+        let accounts = self.pages * ACCOUNTS_PER_PAGE;
+        let from = self.random.next_below(accounts);
+        let to = (from + 1 + self.random.next_below(accounts - 1)) % accounts;
+        station.transaction(|tx| {
+            let payer = tx.get_mut(account(from))?;
+            // Whoever has nothing pays all the same, on credit.
+            *payer = payer.wrapping_sub(1);
+            *tx.get_mut(account(to))? += 1;
+            Ok(())
+        })
+    }
+}
+
+fn account(index: u64) -> Ptr<u64> {
+    word_at(
+        index / ACCOUNTS_PER_PAGE * PAGE_STRIDE,
+        index % ACCOUNTS_PER_PAGE,
+    )
+}

@@ -1,0 +1,89 @@
+//! What a checkpoint writes, against the pages that changed: a twentieth of the heap each time, now
+//! here and now there, so that images have to be emptied, too.
+
+use anyhow::Result;
+use plurix::{Options, Station};
+use plurix_apps::bank::SplitMix64;
+use plurix_wire::{CheckpointStrategy, Compression, PAGE_BYTES};
+
+use super::create_checkpointed_heap;
+use crate::benchmarks::heap_layout::word_at;
+use crate::measurement::{Measurement, Percentiles, Target, format_number};
+use crate::process::{CheckpointConfig, Server};
+use crate::server_events::CheckpointEvent;
+use crate::timing::Plan;
+
+pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    Compression::ALL
+        .iter()
+        .map(|compression| measure(plan, *compression))
+        .collect()
+}
+
+fn measure(plan: &Plan, compression: Compression) -> Result<Measurement> {
+    let directory = tempfile::tempdir()?;
+    let changed = plan.heap_pages / 20;
+    let config = CheckpointConfig {
+        changed_pages: Some(changed),
+        compression,
+        // Nothing else happens meanwhile, and each begins with its last page.
+        ..CheckpointConfig::on_shutdown(CheckpointStrategy::Blocking)
+    };
+    let first = create_checkpointed_heap(directory.path(), plan, config)?;
+    let mut server = Server::start(directory.path(), config)?;
+    let mut station = Station::join(&server.address, Options::default())?;
+    let mut random = SplitMix64::new(7);
+    let mut checkpoints = Vec::new();
+    for _ in 0..plan.pairs {
+        change_random_pages(&mut station, plan.heap_pages, changed, &mut random)?;
+        checkpoints.push(server.next_checkpoint()?);
+    }
+    let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
+    let rounds: Vec<(f64, f64)> = checkpoints
+        .iter()
+        .map(|checkpoint| {
+            (
+                mib(checkpoint.bytes),
+                mib(checkpoint.changed * PAGE_BYTES as u64),
+            )
+        })
+        .collect();
+    let name = compression.name();
+    let compacted = |checkpoint: &CheckpointEvent| {
+        checkpoint.compacted as f64 / checkpoint.changed as f64 * 100.0
+    };
+    let compacted = Percentiles::from_samples(checkpoints.iter().map(compacted).collect());
+    let description = format!(
+        "bytes written for 5 % of {}, compression {name}",
+        plan.heap_size_label()
+    );
+    let note = format!(
+        "in proportion to the changed pages, {} % (up to {} in a tenth of the checkpoints) were carried from \
+         older images; the whole heap took {} MiB",
+        format_number(compacted.median),
+        format_number(compacted.p90),
+        format_number(mib(first.bytes)),
+    );
+    let (name, baseline) = (format!("checkpoint-bytes-{name}"), "the pages that changed");
+    let measurement = Measurement::with_baseline(name, description, "MiB", baseline, &rounds);
+    Ok(measurement.target(Target::RatioAtMost(1.03)).note(note))
+}
+
+/// Changes a word of `count` pages, all different.
+fn change_random_pages(
+    station: &mut Station,
+    pages: u64,
+    count: u64,
+    random: &mut SplitMix64,
+) -> plurix::Result<()> {
+    // Selection sampling (Knuth, The Art of Computer Programming, volume 2, algorithm 3.4.2 S).
+    let mut remaining = count;
+    for page in 0..pages {
+        if random.next_below(pages - page) < remaining {
+            remaining -= 1;
+            let value = random.next_u64();
+            station.transaction(|tx| tx.set(word_at(page, 0), value))?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,227 @@
+//! A cluster that was shut down into a checkpoint starts again: until its first commit, until the page
+//! server has loaded the whole heap, and until a station has read it.
+
+use std::fs;
+use std::hint::black_box;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+use plurix::{Options, Station};
+use plurix_store::{RealDisk, Store, boot_id};
+use plurix_wire::{CheckpointStrategy, ClusterId, Compression, Durability, PAGE_BYTES};
+
+use crate::benchmarks::checkpoint;
+use crate::benchmarks::heap_layout::{CHUNK_PAGES, page_slice, word_at};
+use crate::benchmarks::station_startup::{PROCESS_START_BASELINE, process_start_ms};
+use crate::disk;
+use crate::measurement::{Measurement, Target, format_median};
+use crate::process::{CheckpointConfig, Server, ServerConfig};
+use crate::timing::{Plan, monotonic_ns, ms_between};
+
+/// Rounds are long, so a few will do.
+const MAX_ROUNDS: usize = 11;
+/// So many pieces are under way, the one that is waited for included.
+const PREFETCH_CHUNKS: u64 = 4;
+
+const CHECKPOINT_CONFIG: CheckpointConfig = CheckpointConfig {
+    strategy: CheckpointStrategy::NonBlocking,
+    interval: None,
+    changed_pages: None,
+    compression: Compression::None,
+};
+
+pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    let directory = tempfile::tempdir()?;
+    checkpoint::create_checkpointed_heap(directory.path(), plan, CHECKPOINT_CONFIG)?;
+    let heap = directory.path().join("heap");
+    let mut rounds = Rounds::default();
+    for _ in 0..plan.pairs.min(MAX_ROUNDS) {
+        rounds.round(directory.path(), &heap, plan)?;
+    }
+    Ok(rounds.measurements(plan))
+}
+
+/// What was measured, in milliseconds and in MB/s.
+#[derive(Debug, Default)]
+struct Rounds {
+    cold: Vec<(f64, f64)>,
+    warm: Vec<(f64, f64)>,
+    loaded: Vec<(f64, f64)>,
+    read: Vec<(f64, f64)>,
+    store: Vec<(f64, f64)>,
+    /// Of the cold start: the process, the page server's index, the rest until it listens, and the
+    /// station.
+    breakdown: [Vec<f64>; 4],
+}
+
+impl Rounds {
+    fn round(&mut self, directory: &Path, heap: &Path, plan: &Plan) -> Result<()> {
+        let baseline = process_start_ms()?;
+        let disk = measure_rate(|| {
+            let files = checkpoint_files(heap)?;
+            files.iter().map(|path| disk::read_direct(path)).sum()
+        })?;
+        let bytes = plan.heap_pages * PAGE_BYTES as u64;
+        evict_directory(heap)?;
+        let mut booted = Booted::boot(directory, false)?;
+        self.cold.push((booted.first_commit_ms(), baseline));
+        for (stage, ms) in self.breakdown.iter_mut().zip(booted.breakdown()) {
+            stage.push(ms);
+        }
+        scan(&mut booted.station, plan.heap_pages)?;
+        let elapsed_ns = monotonic_ns() - booted.spawned_at_ns;
+        self.read
+            .push((bytes as f64 * 1e3 / elapsed_ns as f64, disk));
+        let heap_bytes = booted.server.ready.heap_bytes;
+        booted.kill()?;
+        evict_directory(heap)?;
+        let mut booted = Booted::boot(directory, true)?;
+        let elapsed_ns = booted.server.wait_preloaded()? - booted.spawned_at_ns;
+        self.loaded
+            .push((bytes as f64 * 1e3 / elapsed_ns as f64, disk));
+        booted.kill()?;
+        evict_directory(heap)?;
+        let store = measure_rate(|| read_by_store(heap, heap_bytes, plan.heap_pages))?;
+        self.store.push((store, disk));
+        for path in checkpoint_files(heap)? {
+            black_box(fs::read(path)?);
+        }
+        let booted = Booted::boot(directory, false)?;
+        self.warm.push((booted.first_commit_ms(), baseline));
+        booted.kill()
+    }
+
+    fn measurements(self, plan: &Plan) -> Vec<Measurement> {
+        let heap = plan.heap_size_label();
+        let disk_description = "the images with O_DIRECT in pieces of 1 MiB";
+        let [process_ms, index_ms, open_ms, station_ms] = self.breakdown.map(format_median);
+        let boot = |name, cache_state, rounds: &[(f64, f64)]| {
+            let description = format!(
+                "from the page server's spawn to the first commit, {heap} in a checkpoint, {cache_state}"
+            );
+            let measurement =
+                Measurement::with_baseline(name, description, "ms", PROCESS_START_BASELINE, rounds);
+            measurement.target(Target::ValueAtMost(30.0))
+        };
+        let cold = "cache dropped by posix_fadvise";
+        let load = |name, description, rounds: &[(f64, f64)]| {
+            let description = format!("{description}, {heap}, {cold}");
+            Measurement::with_baseline(name, description, "MB/s", disk_description, rounds)
+        };
+        let note = format!(
+            "the process {process_ms} ms, the index {index_ms} ms, the rest until the page server listens \
+             {open_ms} ms, to join and commit {station_ms} ms"
+        );
+        let loaded =
+            "from the page server's spawn, with --preload, until all pages are in its memory";
+        let read =
+            "from the page server's spawn until a station has read all, page by page as it asks";
+        vec![
+            boot("boot-cold", cold, &self.cold).note(note),
+            boot("boot-warm", "all of it in the cache", &self.warm),
+            load("boot-loaded", loaded, &self.loaded).target(Target::RatioAtLeast(0.7)),
+            load("boot-read", read, &self.read),
+            load("boot-store", "the store alone reads each page", &self.store),
+        ]
+    }
+}
+
+/// A page server that was started, and a station that has committed.
+struct Booted {
+    spawned_at_ns: u64,
+    committed_at_ns: u64,
+    server: Server,
+    station: Station,
+}
+
+impl Booted {
+    fn boot(directory: &Path, preload: bool) -> Result<Self> {
+        let spawned_at_ns = monotonic_ns();
+        let config = ServerConfig {
+            checkpoints: Some(CHECKPOINT_CONFIG),
+            preload,
+            ..ServerConfig::default()
+        };
+        let server = Server::start(directory, config)?;
+        let mut station = Station::join(&server.address, Options::default())?;
+        station.transaction(|tx| {
+            *tx.get_mut(word_at(0, 0))? += 1;
+            Ok(())
+        })?;
+        Ok(Self {
+            spawned_at_ns,
+            committed_at_ns: monotonic_ns(),
+            server,
+            station,
+        })
+    }
+
+    fn first_commit_ms(&self) -> f64 {
+        ms_between(self.spawned_at_ns, self.committed_at_ns)
+    }
+
+    fn breakdown(&self) -> [f64; 4] {
+        let ready = &self.server.ready;
+        [
+            ms_between(self.spawned_at_ns, ready.started_at_ns),
+            ms_between(0, ready.load_ns),
+            ms_between(ready.started_at_ns + ready.load_ns, ready.opened_at_ns),
+            ms_between(ready.opened_at_ns, self.committed_at_ns),
+        ]
+    }
+
+    /// Ends without a checkpoint, so that each round starts from the same one.
+    fn kill(self) -> Result<()> {
+        drop(self.station);
+        self.server.process.kill()
+    }
+}
+
+/// Reads all pages, and asks for those that come next before it waits.
+fn scan(station: &mut Station, pages: u64) -> Result<()> {
+    for first in (0..pages).step_by(CHUNK_PAGES as usize) {
+        let slice = |count: u64| page_slice(first, count.min(pages - first));
+        station.transaction(|tx| {
+            tx.prefetch(slice(PREFETCH_CHUNKS * CHUNK_PAGES));
+            black_box(tx.get(slice(CHUNK_PAGES))?);
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+/// Reads all pages without a page server; returns how many bytes they are.
+fn read_by_store(heap: &Path, heap_bytes: u64, pages: u64) -> Result<u64> {
+    let options = plurix_store::Options {
+        durability: Durability::Memory,
+        ..plurix_store::Options::new(heap_bytes, ClusterId([1; 16]), boot_id()?)
+    };
+    let mut store = Store::create_or_open(RealDisk::new(heap), options)?;
+    store.base();
+    let stored = store.stored_pages();
+    let mut found = 0;
+    for page in stored.pages() {
+        found += u64::from(black_box(stored.read(page)?).is_some());
+    }
+    ensure!(found >= pages, "the checkpoint holds the whole heap");
+    Ok(found * PAGE_BYTES as u64)
+}
+
+/// MB/s at which `read` reads the bytes that it returns.
+fn measure_rate(read: impl FnOnce() -> Result<u64>) -> Result<f64> {
+    let started = Instant::now();
+    let bytes = read()?;
+    Ok(bytes as f64 / 1e6 / started.elapsed().as_secs_f64())
+}
+
+fn checkpoint_files(heap: &Path) -> Result<Vec<PathBuf>> {
+    disk::list_files(&heap.join("images"))
+}
+
+/// Has the kernel's cache forget the whole directory.
+fn evict_directory(heap: &Path) -> Result<()> {
+    disk::list_files(heap)?
+        .iter()
+        .try_for_each(|path| disk::drop_from_page_cache(path))
+}

@@ -1,0 +1,94 @@
+//! A station is killed while it works; a successor takes over its number. What counts is the
+//! successor's first commit: as a new process, and as one that was waiting for its turn.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+
+use crate::benchmarks::station_startup::{PROCESS_START_BASELINE, process_start_ms};
+use crate::measurement::{Measurement, Target};
+use crate::process::{Affinity, Process, Server, ServerConfig};
+use crate::roles::{CounterClient, FirstCommit, Role};
+use crate::timing::{Plan, monotonic_ns, ms_between};
+
+/// Which station dies.
+const VICTIM_STATION: u32 = 1;
+/// The victim works until it is killed.
+const WORK_MS: &str = "600000";
+/// It is killed after so long.
+const KILL_AFTER: Duration = Duration::from_millis(5);
+
+pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), ServerConfig::default())?;
+    let address = server.address.to_string();
+    let (mut spawn_rounds, mut standby_rounds) = (Vec::new(), Vec::new());
+    for _ in 0..plan.process_starts {
+        let baseline = process_start_ms()?;
+        spawn_rounds.push((replace_station(&address, false)?, baseline));
+        standby_rounds.push((replace_station(&address, true)?, baseline));
+    }
+    let description =
+        "from the kill of a station to the first commit of a successor, a new process, p50";
+    let crash = Measurement::with_baseline(
+        "station-death",
+        description,
+        "ms",
+        PROCESS_START_BASELINE,
+        &spawn_rounds,
+    );
+    let description = "the same, and the successor's process waits already";
+    Ok(vec![
+        crash.target(Target::ValueAtMost(10.0)),
+        Measurement::with_baseline(
+            "station-death-standby",
+            description,
+            "ms",
+            PROCESS_START_BASELINE,
+            &standby_rounds,
+        ),
+    ])
+}
+
+/// Milliseconds from the kill of a station at work to its successor's first commit.
+fn replace_station(address: &str, use_standby: bool) -> Result<f64> {
+    let station = Some(VICTIM_STATION);
+    let mut victim = Process::spawn_role(
+        &Role::CounterStation(CounterClient {
+            join: address.to_owned(),
+            counters: 1000,
+            seed: 1,
+            station,
+            ..CounterClient::default()
+        }),
+        Affinity::Any,
+    )?;
+    victim.read_line()?;
+    victim.send_line(WORK_MS)?;
+    let replacement = Role::FirstCommit(FirstCommit {
+        join: address.to_owned(),
+        station,
+        standby: use_standby,
+    });
+    let mut standby = None;
+    if use_standby {
+        let mut process = Process::spawn_role(&replacement, Affinity::Any)?;
+        process.read_line()?;
+        standby = Some(process);
+    }
+    std::thread::sleep(KILL_AFTER);
+    let killed = monotonic_ns();
+    victim.kill()?;
+    let mut process = match standby {
+        Some(mut process) => {
+            process.send_line("join")?;
+            process
+        }
+        None => Process::spawn_role(&replacement, Affinity::Any)?,
+    };
+    let output = process.read_line()?;
+    let committed = output.split_whitespace().last();
+    let committed: u64 = committed.context("a station says three times")?.parse()?;
+    process.shutdown()?;
+    Ok(ms_between(killed, committed))
+}

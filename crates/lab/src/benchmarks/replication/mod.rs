@@ -1,0 +1,417 @@
+//! Three page servers with one log: what a commit costs that a majority has, against one server and against two raw
+//! round trips, which it cannot do without; how much they send stations that read; and how long stations wait when the
+//! leader is killed, or stopped.
+
+mod follower_reads;
+
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use plurix::net::Address;
+use plurix::{Options, Station};
+use plurix_apps::bank::SplitMix64;
+use plurix_wire::CheckpointStrategy;
+
+use super::commit::message_sizes;
+use super::counters::measure_rate;
+use super::heap_layout::word_at;
+use crate::echo::EchoBaseline;
+use crate::etcd;
+use crate::link_emulator::{self, LinkConfig};
+use crate::measurement::{Measurement, Target};
+use crate::process::{
+    Affinity, CheckpointConfig, Process, Server, ServerConfig, Transport, WaitMode,
+};
+use crate::redis;
+use crate::roles::{CounterClient, Role};
+use crate::timing::{Latencies, Plan, monotonic_ns, ms_between};
+
+const SERVERS: usize = 3;
+/// Between machines that are far apart.
+const WAN_LINK: LinkConfig = LinkConfig {
+    delay: Duration::from_millis(1),
+    bytes_per_second: None,
+};
+const STATIONS: u64 = 2;
+/// Processes of the measurement of commits a second.
+const CLIENTS: u64 = 16;
+const COUNTERS: u64 = 10_000;
+/// Pages that the transactions of one station write.
+const PAGES: u64 = 64;
+/// Rounds of deaths are long, so a few will do.
+const MAX_FAILURES: usize = 11;
+/// The stations end.
+const STOP: u64 = u64::MAX;
+
+pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    let directory = tempfile::tempdir()?;
+    let wan_cluster = Cluster::start(&directory.path().join("far"), SERVERS, Some(WAN_LINK))?;
+    let wan_measurement = wan_latency(plan, &wan_cluster)?;
+    drop(wan_cluster);
+    let reads = follower_reads::run(plan, directory.path())?;
+    let mut cluster = Cluster::start(directory.path(), SERVERS, None)?;
+    let mut measurements = vec![latency(plan, directory.path(), &cluster)?, wan_measurement];
+    measurements.extend(throughput(plan, directory.path(), &cluster)?);
+    measurements.push(reads);
+    measurements.extend(leader_failover(plan, &mut cluster)?);
+    Ok(measurements)
+}
+
+/// What each page server is like, also one that is alone.
+fn server_config() -> ServerConfig {
+    let checkpoints = CheckpointConfig {
+        interval: Some(Duration::from_secs(1)),
+        ..CheckpointConfig::on_shutdown(CheckpointStrategy::NonBlocking)
+    };
+    ServerConfig {
+        checkpoints: Some(checkpoints),
+        ..ServerConfig::default()
+    }
+}
+
+/// The processes of several page servers, or of one.
+struct Cluster {
+    roles: Vec<Role>,
+    addresses: Vec<String>,
+    servers: Vec<Option<Process>>,
+}
+
+impl Cluster {
+    /// Starts so many page servers, perhaps each with a way between it and everybody else.
+    fn start(directory: &Path, count: usize, link: Option<LinkConfig>) -> Result<Self> {
+        let name = |index| format!("server-{index}");
+        // Where each listens, and where it is reached.
+        let endpoints = |index| -> Result<(String, String)> {
+            let Some(link) = link else {
+                let socket = directory.join(name(index)).join("socket");
+                let address = format!("unix:{}", socket.display());
+                return Ok((address.clone(), address));
+            };
+            let listen = link_emulator::free_address()?;
+            Ok((
+                listen.to_string(),
+                link_emulator::start(listen, link)?.to_string(),
+            ))
+        };
+        let endpoints: Vec<_> = (0..count).map(endpoints).collect::<Result<_>>()?;
+        let addresses: Vec<_> = endpoints
+            .iter()
+            .map(|(_, address)| address.clone())
+            .collect();
+        let config = server_config();
+        let role = |index: usize| Role::PageServer {
+            dir: directory.join(name(index)),
+            listen: endpoints[index].0.clone(),
+            config,
+            peers: match count {
+                1 => Vec::new(),
+                _ => addresses.clone(),
+            },
+            address: Some(addresses[index].clone()),
+        };
+        let roles: Vec<_> = (0..count).map(role).collect();
+        let start = |role| Process::spawn_role(role, Affinity::Any);
+        let mut servers: Vec<_> = roles.iter().map(start).collect::<Result<_>>()?;
+        // Each is ready when all are there.
+        for server in &mut servers {
+            server.read_line()?;
+        }
+        Ok(Self {
+            roles,
+            addresses,
+            servers: servers.into_iter().map(Some).collect(),
+        })
+    }
+
+    fn address(&self) -> Result<Address> {
+        Ok(self.addresses.join(",").parse()?)
+    }
+
+    /// Which of them leads.
+    fn leader(&self) -> Result<usize> {
+        let status = plurix::status(&self.address()?, None)?;
+        let leader = status.servers.iter().find(|server| server.role == "leader");
+        let leader = leader.context("a server leads")?;
+        let found = self.addresses.iter().position(|it| *it == leader.address);
+        found.context("it is one of three")
+    }
+}
+
+fn write(station: &mut Station, random: &mut SplitMix64, base: u64) -> plurix::Result<()> {
+    let page = base + random.next_below(PAGES);
+    let value = random.next_u64();
+    station.transaction(|tx| {
+        *tx.get_mut(word_at(page, 0))? = value;
+        Ok(())
+    })
+}
+
+/// One station, against two round trips of the same bytes.
+fn latency(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Measurement> {
+    let sizes = message_sizes()?;
+    let wait_mode = WaitMode::Spinning;
+    let mut baseline =
+        EchoBaseline::start(directory, Transport::Unix, wait_mode, sizes, Affinity::Any)?;
+    baseline.process.pause()?;
+    let mut station = Station::join(&cluster.address()?, Options::default())?;
+    let mut random = SplitMix64::new(1);
+    let leader = cluster.servers[cluster.leader()?].as_ref();
+    let leader = leader.context("it was started")?;
+    let mut rounds = Vec::new();
+    for _ in 0..plan.rounds {
+        let operation = || write(&mut station, &mut random, 0);
+        let (measured, raw) = baseline.measure_round(leader, plan, operation)?;
+        rounds.push((measured.p50(), 2.0 * raw.p50()));
+    }
+    let description = "a commit that two of three page servers have, all on this machine, p50";
+    let baseline = format!("two of {}", Transport::Unix.describe_round_trip(sizes));
+    let measurement =
+        Measurement::with_baseline("replicated-commit", description, "µs", baseline, &rounds);
+    Ok(measurement.target(Target::RatioAtMost(1.3)))
+}
+
+/// The same between machines that are far apart.
+fn wan_latency(plan: &Plan, cluster: &Cluster) -> Result<Measurement> {
+    let sizes = message_sizes()?;
+    let mut baseline = EchoBaseline::start_remote(sizes, WAN_LINK)?;
+    let mut station = Station::join(&cluster.address()?, Options::default())?;
+    let mut random = SplitMix64::new(2);
+    let mut rounds = Vec::new();
+    for _ in 0..plan.rounds {
+        // Nobody is in another one's way.
+        let operation = || write(&mut station, &mut random, 0);
+        let measured = Latencies::measure(plan.warm_up(), plan.round_trips, operation)?;
+        let raw = || baseline.client.round_trip();
+        let raw = Latencies::measure(plan.warm_up(), plan.round_trips, raw)?;
+        rounds.push((measured.p50() / 1e3, 2.0 * raw.p50() / 1e3));
+    }
+    let description =
+        "a commit that two of three page servers have, all 2 ms apart there and back, p50";
+    let baseline = format!(
+        "two of a raw round trip, TCP, {} + {} bytes",
+        sizes.request, sizes.reply
+    );
+    let measurement = Measurement::with_baseline(
+        "replicated-commit-far",
+        description,
+        "ms",
+        baseline,
+        &rounds,
+    );
+    Ok(measurement.target(Target::RatioAtMost(1.3)))
+}
+
+/// Commits a second of many stations, against one page server, against Redis with a replica, and against etcd.
+fn throughput(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Vec<Measurement>> {
+    let single = directory.join("single");
+    std::fs::create_dir(&single)?;
+    let standalone = Server::start(&single, server_config())?;
+    let redis = redis::Server::start_replicated(directory)?;
+    let etcd = etcd::Cluster::start()?;
+    let (three, one) = (
+        cluster.address()?.to_string(),
+        standalone.address.to_string(),
+    );
+    let mut measured = spawn_clients(Role::CounterStation, std::slice::from_ref(&three), false)?;
+    let mut submitted = spawn_clients(Role::CounterStation, &[three], true)?;
+    let mut standalone_clients = spawn_clients(Role::CounterStation, &[one], false)?;
+    let mut redis_clients = match &redis {
+        Some([first, _]) => {
+            let address = Address::Unix(first.socket.clone()).to_string();
+            spawn_clients(Role::RedisClient, &[address], false)?
+        }
+        None => Vec::new(),
+    };
+    let mut etcd_clients = match &etcd {
+        Some(etcd) => spawn_clients(Role::EtcdClient, &etcd.addresses, false)?,
+        None => Vec::new(),
+    };
+    let description =
+        "increments of 10 000 random counters, 16 station processes, three page servers";
+    let submitted_description = "the same, submitted without waiting";
+    let redis_description = "Redis with a replica: WATCH, GET, MULTI+SET+EXEC, then WAIT 1";
+    let etcd_description = "three etcd servers with their files in memory: Range, then Txn";
+    // Each with what it is compared with.
+    let mut comparisons = [
+        (
+            "replicated-counters",
+            description,
+            "the same with one page server",
+            Target::RatioAtLeast(0.5),
+        ),
+        (
+            "replicated-etcd",
+            description,
+            etcd_description,
+            Target::RatioAtLeast(10.0),
+        ),
+        // It has no majorities, and so no target: each answer needs its one replica.
+        (
+            "replicated-redis",
+            description,
+            redis_description,
+            Target::None,
+        ),
+        (
+            "replicated-redis-submitted",
+            submitted_description,
+            redis_description,
+            Target::None,
+        ),
+    ]
+    .map(|it| (it, Vec::new()));
+    for round in 0..=plan.throughput_rounds {
+        let measured = measure_rate(&mut measured, plan)?;
+        let submitted = measure_rate(&mut submitted, plan)?;
+        let one = measure_rate(&mut standalone_clients, plan)?;
+        let etcd = measure_rate(&mut etcd_clients, plan)?;
+        let redis = measure_rate(&mut redis_clients, plan)?;
+        let pairs = [
+            (measured, one),
+            (measured, etcd),
+            (measured, redis),
+            (submitted, redis),
+        ];
+        for ((_, rounds), (measured, baseline_rate)) in comparisons.iter_mut().zip(pairs) {
+            // The first round only warms up, and what is not installed has no rate.
+            if round > 0 && baseline_rate > 0.0 {
+                rounds.push((measured, baseline_rate));
+            }
+        }
+    }
+    let available = comparisons.iter().filter(|(_, rounds)| !rounds.is_empty());
+    let measurements = available.map(|((name, description, baseline, target), rounds)| {
+        Measurement::with_baseline(*name, *description, "commits/s", *baseline, rounds)
+            .target(*target)
+    });
+    Ok(measurements.collect())
+}
+
+/// Processes that increment counters when they are told, spread over these addresses.
+fn spawn_clients(
+    role: fn(CounterClient) -> Role,
+    join: &[String],
+    submit: bool,
+) -> Result<Vec<Process>> {
+    let client = |(seed, join): (u64, &String)| {
+        let client_config = CounterClient {
+            join: join.clone(),
+            counters: COUNTERS,
+            first: if submit { 2 * COUNTERS } else { 0 },
+            seed,
+            replicated: true,
+            submit,
+            ..CounterClient::default()
+        };
+        let mut process = Process::spawn_role(&role(client_config), Affinity::Any)?;
+        process.read_line()?;
+        Ok(process)
+    };
+    let join = join.iter().cycle();
+    (1..=CLIENTS).zip(join).map(client).collect()
+}
+
+/// How the leader is lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LeaderFailure {
+    Killed,
+    Stopped,
+}
+
+fn leader_failover(plan: &Plan, cluster: &mut Cluster) -> Result<Vec<Measurement>> {
+    let address = cluster.address()?;
+    let failed_at = AtomicU64::new(0);
+    thread::scope(|scope| {
+        let mut receivers = Vec::new();
+        for seed in 1..=STATIONS {
+            let (sender, receiver) = channel();
+            receivers.push(receiver);
+            let (address, failed_at) = (&address, &failed_at);
+            scope.spawn(move || commit_loop(address, seed, failed_at, &sender));
+        }
+        let results = [LeaderFailure::Killed, LeaderFailure::Stopped]
+            .into_iter()
+            .map(|failure| measure_failover(plan, cluster, failure, &failed_at, &receivers))
+            .collect();
+        // Also if it went wrong.
+        failed_at.store(STOP, Ordering::Release);
+        results
+    })
+}
+
+/// Commits again and again; after each loss, says when the first transaction was committed that began after it.
+fn commit_loop(
+    address: &Address,
+    seed: u64,
+    failed_at: &AtomicU64,
+    sender: &Sender<u64>,
+) -> plurix::Result<()> {
+    let mut station = Station::join(address, Options::default())?;
+    let mut random = SplitMix64::new(seed);
+    let mut seen = 0;
+    loop {
+        let failure_time = failed_at.load(Ordering::Acquire);
+        if failure_time == STOP {
+            return Ok(());
+        }
+        write(&mut station, &mut random, PAGES * seed)?;
+        if failure_time != seen {
+            seen = failure_time;
+            // Whoever waits for this is there, or has failed.
+            let _ = sender.send(monotonic_ns());
+        }
+    }
+}
+
+fn measure_failover(
+    plan: &Plan,
+    cluster: &mut Cluster,
+    failure: LeaderFailure,
+    failed_at: &AtomicU64,
+    receivers: &[Receiver<u64>],
+) -> Result<Measurement> {
+    let mut times = Vec::new();
+    for _ in 0..plan.pairs.min(MAX_FAILURES) {
+        // All have caught up by then.
+        thread::sleep(Duration::from_millis(1500));
+        let index = cluster.leader()?;
+        let leader = cluster.servers[index].take().context("it was started")?;
+        let failure_time = monotonic_ns();
+        match failure {
+            LeaderFailure::Killed => leader.kill()?,
+            LeaderFailure::Stopped => {
+                leader.pause()?;
+                cluster.servers[index] = Some(leader);
+            }
+        }
+        failed_at.store(failure_time, Ordering::Release);
+        let mut recovered_at = 0;
+        for receiver in receivers {
+            recovered_at = recovered_at.max(receiver.recv().context("a station could not go on")?);
+        }
+        times.push(ms_between(failure_time, recovered_at));
+        match &cluster.servers[index] {
+            Some(stopped) => stopped.resume()?,
+            None => {
+                let mut server = Process::spawn_role(&cluster.roles[index], Affinity::Any)?;
+                server.read_line()?;
+                cluster.servers[index] = Some(server);
+            }
+        }
+    }
+    let (name, how, max_ms) = match failure {
+        LeaderFailure::Killed => ("leader-killed", "killed", 100.0),
+        LeaderFailure::Stopped => (
+            "leader-stopped",
+            "stopped, as one that has lost its network",
+            1000.0,
+        ),
+    };
+    let description = format!("the leader of three is {how}, until two stations commit again");
+    let measurement = Measurement::new(name, description, "ms", times);
+    Ok(measurement.target(Target::ValueAtMost(max_ms)))
+}

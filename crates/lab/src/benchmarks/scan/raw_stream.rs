@@ -1,0 +1,108 @@
+//! The floor of a cold scan: somebody on the other processor sends frames, and this side takes them into
+//! one buffer, and nothing else.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, JoinHandle};
+
+use anyhow::{Context, Result};
+use plurix_memory::Rings;
+
+use crate::echo::EchoBaseline;
+use crate::machine;
+use crate::message_sizes::MessageSizes;
+use crate::process::{Affinity, Transport, WaitMode};
+
+/// Bytes of a request for a frame.
+const REQUEST_BYTES: usize = 40;
+/// Frames asked for that have not come.
+const FRAMES_IN_FLIGHT: u64 = 8;
+
+pub(super) enum RawStream {
+    Socket {
+        baseline: Box<EchoBaseline>,
+        frame: usize,
+    },
+    Shared {
+        rings: Rings,
+        buffer: Vec<u8>,
+        done: Arc<AtomicBool>,
+        sender: Option<JoinHandle<Result<()>>>,
+    },
+}
+
+impl RawStream {
+    pub(super) fn start(directory: &Path, transport: Transport, frame: usize) -> Result<Self> {
+        if transport == Transport::Shared {
+            return Self::start_shared(frame);
+        }
+        let sizes = MessageSizes {
+            request: REQUEST_BYTES,
+            reply: frame,
+        };
+        let directory = tempfile::tempdir_in(directory)?;
+        let baseline = EchoBaseline::start(
+            directory.path(),
+            transport,
+            WaitMode::Blocking,
+            sizes,
+            Affinity::Cpu(1),
+        )?;
+        let baseline = Box::new(baseline);
+        Ok(Self::Socket { baseline, frame })
+    }
+
+    fn start_shared(frame: usize) -> Result<Self> {
+        let (mut sender_rings, descriptor) = Rings::create()?;
+        let rings = Rings::open(&descriptor)?;
+        let done = Arc::new(AtomicBool::new(false));
+        let sender_cpu = machine::allowed_cpu(1).context("this process may use no processor")?;
+        let sender_done = done.clone();
+        let sender = thread::spawn(move || {
+            machine::pin(sender_cpu)?;
+            let bytes = vec![7; frame];
+            let mut sent = 0;
+            while !sender_done.load(Ordering::Relaxed) {
+                sent += sender_rings.push([&bytes[sent..]])?;
+                sent %= frame;
+            }
+            Ok(())
+        });
+        Ok(Self::Shared {
+            rings,
+            buffer: vec![0; frame],
+            done,
+            sender: Some(sender),
+        })
+    }
+
+    /// Takes so many bytes.
+    pub(super) fn receive(&mut self, bytes: u64) -> Result<()> {
+        match self {
+            Self::Socket { baseline, frame } => {
+                let frames = bytes.div_ceil(*frame as u64);
+                baseline
+                    .client
+                    .stream(frames, FRAMES_IN_FLIGHT.min(frames))?;
+            }
+            Self::Shared { rings, buffer, .. } => {
+                let mut received = 0;
+                while received < bytes {
+                    received += rings.pull(buffer)? as u64;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for RawStream {
+    fn drop(&mut self) {
+        if let Self::Shared { done, sender, .. } = self {
+            done.store(true, Ordering::Relaxed);
+            // What failed there has failed here before.
+            let _ = sender.take().map(JoinHandle::join);
+        }
+    }
+}

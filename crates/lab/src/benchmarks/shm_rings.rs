@@ -1,0 +1,71 @@
+//! A raw round trip through shared memory, between two threads on two processors: what the rings
+//! alone take, for whoever compares a commit or a miss with it.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use anyhow::{Context, Result};
+use plurix_memory::{Error, Rings};
+
+use super::{commit, miss};
+use crate::machine::{self, PinGuard};
+use crate::measurement::{Measurement, format_median};
+use crate::message_sizes::MessageSizes;
+use crate::timing::{Latencies, Plan};
+
+pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    Ok(vec![
+        measure(plan, "rings-commit", commit::message_sizes()?)?,
+        measure(plan, "rings-miss", miss::message_sizes()?)?,
+    ])
+}
+
+fn measure(plan: &Plan, name: &str, sizes: MessageSizes) -> Result<Measurement> {
+    let _pinned = PinGuard::new(0)?;
+    let server_cpu = machine::allowed_cpu(1).context("this process may use no processor")?;
+    let (mut client_rings, descriptor) = Rings::create()?;
+    let mut server_rings = Rings::open(&descriptor)?;
+    let done = AtomicBool::new(false);
+    let (mut rounds, mut p99s) = (Vec::new(), Vec::new());
+    thread::scope(|scope| {
+        let server = scope.spawn(|| {
+            machine::pin(server_cpu)?;
+            let mut buffer = vec![7; sizes.request.max(sizes.reply)];
+            while receive(&mut server_rings, &mut buffer[..sizes.request], &done)? {
+                server_rings.push([&buffer[..sizes.reply]])?;
+            }
+            anyhow::Ok(())
+        });
+        let mut buffer = vec![7; sizes.request.max(sizes.reply)];
+        for _ in 0..plan.rounds {
+            let round = Latencies::measure(plan.warm_up(), plan.round_trips, || {
+                client_rings.push([&buffer[..sizes.request]])?;
+                receive(&mut client_rings, &mut buffer[..sizes.reply], &done).map(drop)
+            });
+            // Before anything else, lest the server ask for ever.
+            let round = round.inspect_err(|_| done.store(true, Ordering::Release))?;
+            rounds.push(round.p50());
+            p99s.push(round.p99());
+        }
+        done.store(true, Ordering::Release);
+        server.join().expect("an echo does not panic")
+    })?;
+    let description = format!(
+        "a raw round trip, shared memory, {} + {} bytes, both spinning, p50",
+        sizes.request, sizes.reply
+    );
+    let measurement = Measurement::new(name, description, "µs", rounds);
+    Ok(measurement.note(format!("p99 {} µs", format_median(p99s))))
+}
+
+/// Fills `buffer` with what arrives; `false` if it `done` before.
+fn receive(rings: &mut Rings, buffer: &mut [u8], done: &AtomicBool) -> Result<bool, Error> {
+    let mut received = 0;
+    while received < buffer.len() {
+        received += rings.pull(&mut buffer[received..])?;
+        if done.load(Ordering::Relaxed) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}

@@ -1,0 +1,83 @@
+//! From the start of a station's process to its first commit: what a station that replaces a dead
+//! one costs.
+
+use anyhow::{Context, Result, bail};
+use plurix_memory::HeapMemory;
+
+use crate::measurement::{Measurement, Target, format_median};
+use crate::process::{self, Affinity, Server, ServerConfig};
+use crate::roles::{FirstCommit, Role};
+use crate::timing::{Plan, monotonic_ns, ms_between};
+
+/// The floor of all that begins with a process.
+pub(super) const PROCESS_START_BASELINE: &str = "the same program, from spawn to its main function";
+
+pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), ServerConfig::default())?;
+    let first_commit = Role::FirstCommit(FirstCommit {
+        join: server.address.to_string(),
+        ..FirstCommit::default()
+    });
+    let mut rounds = Vec::new();
+    let (mut exec, mut join, mut commit) = (Vec::new(), Vec::new(), Vec::new());
+    for _ in 0..plan.process_starts {
+        let baseline = process_start_ms()?;
+        let (spawn, timestamps) = run_for_timestamps(&first_commit)?;
+        let [started, joined, committed] = timestamps[..] else {
+            bail!("a station says three times");
+        };
+        rounds.push((ms_between(spawn, committed), baseline));
+        exec.push(ms_between(spawn, started));
+        join.push(ms_between(started, joined));
+        commit.push(ms_between(joined, committed));
+    }
+    let description = "station process, from spawn to its first commit, shared memory, p50";
+    let note = format!(
+        "exec {} ms, join {} ms, commit {} ms; of the join, reserving the heap takes {} ms",
+        format_median(exec),
+        format_median(join),
+        format_median(commit),
+        format_median(heap_reservation_ms(plan)?),
+    );
+    let measurement =
+        Measurement::with_baseline("start", description, "ms", PROCESS_START_BASELINE, &rounds);
+    Ok(vec![
+        measurement.target(Target::ValueAtMost(5.0)).note(note),
+    ])
+}
+
+/// Milliseconds of [`PROCESS_START_BASELINE`].
+pub(super) fn process_start_ms() -> Result<f64> {
+    let (spawned, timestamps) = run_for_timestamps(&Role::Noop)?;
+    let [main] = timestamps[..] else {
+        bail!("an empty process says one time");
+    };
+    Ok(ms_between(spawned, main))
+}
+
+/// When a role was started, and the times that it says.
+fn run_for_timestamps(role: &Role) -> Result<(u64, Vec<u64>)> {
+    let mut command = process::role_command(role, Affinity::Any)?;
+    let spawned = monotonic_ns();
+    let output = command.output().context("cannot start a process")?;
+    if !output.status.success() {
+        bail!("a process of the measurement failed: {role:?}");
+    }
+    let text = String::from_utf8(output.stdout)?;
+    let times: Result<Vec<u64>, _> = text.split_whitespace().map(str::parse).collect();
+    Ok((spawned, times?))
+}
+
+/// Milliseconds that reserving the usual heap takes.
+fn heap_reservation_ms(plan: &Plan) -> Result<Vec<f64>> {
+    (0..plan.process_starts)
+        .map(|_| {
+            let before = monotonic_ns();
+            let heap = HeapMemory::reserve(1 << 40)?;
+            let after = monotonic_ns();
+            drop(heap);
+            Ok(ms_between(before, after))
+        })
+        .collect()
+}

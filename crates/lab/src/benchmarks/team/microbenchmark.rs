@@ -1,0 +1,241 @@
+//! What two workers of two stations do to be measured: one of them takes the times, the other is the
+//! one that is asked.
+
+use std::hint::black_box;
+use std::time::{Duration, Instant};
+
+use plurix::team::{Consistency, Phase, Program, Region, RegionOptions, Setup, Worker};
+use plurix_wire::PAGE_BYTES;
+use serde::{Deserialize, Serialize};
+
+/// One page in so many is fetched, in an order in which nothing is asked for ahead.
+const STRIDE: usize = 7;
+/// Changed pages under each lock.
+const PAGES_PER_LOCK: usize = 1;
+
+/// What is measured.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Kind {
+    /// The first load from a page that the other one has, which waits at a barrier.
+    Fault,
+    /// The same while the other one computes.
+    FaultBusy,
+    /// The first load from a sequential page that the other one owns.
+    SequentialLoad,
+    /// The first store to a sequential page that the other one has a copy of.
+    SequentialStore,
+    /// A barrier between which nobody writes.
+    Barrier,
+    /// A barrier before which both change a byte of each page.
+    ChangedOne,
+    /// A barrier before which both change half of the bytes of each page, every second one.
+    ChangedHalf,
+    /// To take a lock that was last held here, and give it back.
+    LockHere,
+    /// To take a lock that was last held by the other one.
+    LockThere,
+}
+
+/// See the module's text.
+pub(crate) struct Microbenchmark {
+    pub(crate) kind: Kind,
+    /// How often.
+    pub(crate) count: usize,
+    /// Whether this station takes the times.
+    pub(crate) is_measuring: bool,
+}
+
+impl Microbenchmark {
+    fn pages(&self) -> usize {
+        match self.kind {
+            Kind::Fault | Kind::FaultBusy | Kind::SequentialLoad | Kind::SequentialStore => {
+                self.count * STRIDE
+            }
+            Kind::ChangedOne => 1024,
+            Kind::ChangedHalf => 256,
+            Kind::Barrier | Kind::LockHere | Kind::LockThere => PAGES_PER_LOCK,
+        }
+    }
+}
+
+/// Microseconds of each operation; nothing at the one that is asked.
+type Times = Vec<f64>;
+
+impl Program for Microbenchmark {
+    type Data = Region<u8>;
+    type Output = Times;
+
+    fn setup(&self, setup: &mut Setup<'_, '_>) -> plurix::Result<Region<u8>> {
+        let model = match self.kind {
+            Kind::SequentialLoad | Kind::SequentialStore => Consistency::Sequential,
+            _ => Consistency::Weak,
+        };
+        let options = RegionOptions::default().consistency(model);
+        setup.region_with(self.pages() * PAGE_BYTES, &options)
+    }
+
+    fn phase(
+        &self,
+        worker: &mut Worker<'_>,
+        region: &Region<u8>,
+        phase: u64,
+    ) -> plurix::Result<Phase<Times>> {
+        // At first the memory of both is touched, so that no time is that of the kernel to find some. In the end one
+        // has all pages, and the other one none; or copies of them, where these are in the way.
+        if phase < 3 {
+            let all = 0..self.pages() * PAGE_BYTES;
+            let leaves_copies = self.kind == Kind::SequentialStore;
+            let writes = self.is_measuring == leaves_copies;
+            if writes && (phase == 0 || phase == 2 && !leaves_copies) {
+                worker.write(*region, all)?.fill(phase as u8 + 1);
+            } else if !writes && phase == 1 {
+                let bytes = worker.read(*region, all)?;
+                black_box(
+                    bytes
+                        .iter()
+                        .step_by(PAGE_BYTES)
+                        .fold(0, |sum, byte| sum ^ byte),
+                );
+            }
+            return Ok(Phase::Continue);
+        }
+        let times = match self.kind {
+            Kind::Fault | Kind::FaultBusy | Kind::SequentialLoad => self.fault(worker, *region)?,
+            Kind::SequentialStore => self.store(worker, *region)?,
+            Kind::Barrier => self.time_each(|| worker.barrier())?,
+            Kind::ChangedOne | Kind::ChangedHalf => self.barrier_after_writes(worker, *region)?,
+            Kind::LockHere => self.lock_local(worker)?,
+            Kind::LockThere => self.lock_remote(worker, *region)?,
+        };
+        worker.barrier()?;
+        Ok(Phase::Done(if self.is_measuring {
+            times
+        } else {
+            Times::new()
+        }))
+    }
+}
+
+impl Microbenchmark {
+    fn time_each(
+        &self,
+        mut operation: impl FnMut() -> plurix::Result<()>,
+    ) -> plurix::Result<Times> {
+        let time = |_| {
+            let begin = Instant::now();
+            operation()?;
+            Ok(micros(begin.elapsed()))
+        };
+        (0..self.count).map(time).collect()
+    }
+
+    fn fault(&self, worker: &Worker<'_>, region: Region<u8>) -> plurix::Result<Times> {
+        if !self.is_measuring {
+            if self.kind == Kind::FaultBusy {
+                // For as long as the other one may need.
+                let end = Instant::now() + Duration::from_micros(100) * self.count as u32;
+                let mut value = 1_u64;
+                while Instant::now() < end {
+                    for _ in 0..1000 {
+                        value = black_box(value.wrapping_mul(3));
+                    }
+                }
+            }
+            return Ok(Times::new());
+        }
+        let words = worker.read(region, 0..self.pages() * PAGE_BYTES)?;
+        let mut offsets = self.page_offsets();
+        self.time_each(|| {
+            black_box(words[offsets.next().unwrap_or(0)]);
+            Ok(())
+        })
+    }
+
+    fn store(&self, worker: &Worker<'_>, region: Region<u8>) -> plurix::Result<Times> {
+        if !self.is_measuring {
+            return Ok(Times::new());
+        }
+        let mut words = worker.write(region, 0..self.pages() * PAGE_BYTES)?;
+        let mut offsets = self.page_offsets();
+        self.time_each(|| {
+            *black_box(&mut words[offsets.next().unwrap_or(0)]) = 9;
+            Ok(())
+        })
+    }
+
+    /// Bytes of pages, each once, back and forth by strides: no page follows the one before.
+    fn page_offsets(&self) -> impl Iterator<Item = usize> + use<> {
+        let count = self.count;
+        let pages = (0..count).map(move |page| match page % 2 {
+            0 => page,
+            _ => count - page,
+        });
+        pages.map(move |page| page.min(count - 1) * STRIDE * PAGE_BYTES)
+    }
+
+    fn barrier_after_writes(
+        &self,
+        worker: &mut Worker<'_>,
+        region: Region<u8>,
+    ) -> plurix::Result<Times> {
+        let mut times = Times::new();
+        let shift = usize::from(!self.is_measuring);
+        for round in 0..self.count {
+            for page in 0..self.pages() {
+                let at = page * PAGE_BYTES;
+                let mut bytes = worker.write(region, at..at + PAGE_BYTES)?;
+                match self.kind {
+                    Kind::ChangedHalf => bytes[shift..]
+                        .iter_mut()
+                        .step_by(2)
+                        .for_each(|byte| *byte = round as u8),
+                    _ => bytes[64 + shift] = round as u8,
+                }
+            }
+            let begin = Instant::now();
+            worker.barrier()?;
+            // Who comes last waits for nothing but the barrier.
+            let waits = worker.gather(micros(begin.elapsed()))?;
+            let min_wait = waits.into_iter().fold(f64::INFINITY, f64::min);
+            times.push(min_wait / self.pages() as f64);
+        }
+        Ok(times)
+    }
+
+    fn lock_local(&self, worker: &mut Worker<'_>) -> plurix::Result<Times> {
+        let (mut times, batch) = (Times::new(), 1000);
+        if self.is_measuring {
+            drop(worker.lock(1)?);
+            for _ in 0..self.count {
+                let begin = Instant::now();
+                for _ in 0..batch {
+                    drop(worker.lock(1)?);
+                }
+                times.push(micros(begin.elapsed()) / f64::from(batch));
+            }
+        }
+        Ok(times)
+    }
+
+    fn lock_remote(&self, worker: &mut Worker<'_>, region: Region<u8>) -> plurix::Result<Times> {
+        let mut times = Times::new();
+        for round in 0..self.count {
+            if !self.is_measuring {
+                let locked = worker.lock(1)?;
+                locked.write(region, 0..1)?[0] = round as u8;
+            }
+            worker.barrier()?;
+            if self.is_measuring {
+                let begin = Instant::now();
+                drop(worker.lock(1)?);
+                times.push(micros(begin.elapsed()));
+            }
+            worker.barrier()?;
+        }
+        Ok(times)
+    }
+}
+
+fn micros(time: Duration) -> f64 {
+    time.as_secs_f64() * 1e6
+}

@@ -1,0 +1,98 @@
+//! What recovery lines cost a whole program: a fixed amount of work without them, with them, and with
+//! workers that wait for them, in turns. Needs the `plurix` program beside this one.
+
+use std::collections::HashMap;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use plurix_wire::CheckpointStrategy;
+
+use crate::measurement::{Measurement, Target};
+use crate::plurix_cli;
+use crate::timing::{Plan, Scale};
+
+/// What a program may take of the time without lines, by strategy.
+const STRATEGIES: [(CheckpointStrategy, Target); 2] = [
+    (CheckpointStrategy::NonBlocking, Target::RatioAtMost(1.05)),
+    (CheckpointStrategy::Blocking, Target::None),
+];
+
+pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    let Some(program) = plurix_cli::find_executable("lines-overhead")? else {
+        return Ok(Vec::new());
+    };
+    let workload = Workload::for_plan(plan);
+    let mut checkpoints = HashMap::new();
+    let strategies = STRATEGIES.map(|(strategy, _)| strategy);
+    let rounds = plurix_cli::compare_strategies(plan.program_pairs, strategies, |strategy| {
+        let [seconds, count] = workload.run(&program, strategy)?;
+        checkpoints.insert(strategy, count);
+        Ok(seconds)
+    })?;
+    let measurements = STRATEGIES.into_iter().zip(rounds);
+    let measurements = measurements.map(|((strategy, target), rounds)| {
+        let name = format!("lines-overhead-{strategy}");
+        let description = format!(
+            "{}, {strategy} lines each {} s",
+            workload.description(),
+            workload.interval_s
+        );
+        let baseline = "the same without lines and checkpoints";
+        let checkpoints = checkpoints[&Some(strategy)];
+        let measurement = Measurement::with_baseline(name, description, "s", baseline, &rounds);
+        measurement
+            .target(target)
+            .note(format!("{checkpoints} lines in the last run"))
+    });
+    Ok(measurements.collect())
+}
+
+/// Jacobi's method by two stations.
+struct Workload {
+    side: u32,
+    iterations: u32,
+    interval_s: f64,
+}
+
+impl Workload {
+    fn for_plan(plan: &Plan) -> Self {
+        let (side, iterations, interval_s) = match plan.scale {
+            Scale::Quick => (512, 1000, 0.1),
+            Scale::Short => (2048, 2000, 1.0),
+            // The first two lines cost more, for the memory that the next ones use again.
+            Scale::Full => (2048, 4000, 1.0),
+        };
+        Self {
+            side,
+            iterations,
+            interval_s,
+        }
+    }
+
+    fn description(&self) -> String {
+        let Self {
+            side, iterations, ..
+        } = self;
+        format!("Jacobi, {side} × {side}, {iterations} iterations, 2 stations")
+    }
+
+    /// Seconds that it takes, and how many lines there are.
+    fn run(&self, program: &Path, strategy: Option<CheckpointStrategy>) -> Result<[f64; 2]> {
+        let strategy = strategy.map_or("none", CheckpointStrategy::name);
+        let arguments = [
+            "jacobi".to_owned(),
+            format!("--side={}", self.side),
+            format!("--iterations={}", self.iterations),
+            "--no-verify".to_owned(),
+            format!("--checkpoint={strategy}"),
+            format!("--every={}us", self.interval_s * 1e6),
+        ];
+        let summary = plurix_cli::run_with_summary(program, &arguments, 2)?;
+        let fact = |name: &str| {
+            summary["facts"][name]
+                .as_f64()
+                .with_context(|| format!("the summary of a team tells its {name}"))
+        };
+        Ok([fact("team seconds")?, fact("recovery lines")?])
+    }
+}

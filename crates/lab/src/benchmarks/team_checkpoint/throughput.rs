@@ -1,0 +1,127 @@
+//! How fast a line of the whole memory of a team is in the heap of the page server, and on disk, while
+//! nobody computes.
+
+use std::io::BufRead as _;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use plurix::team::{Phase, Worker};
+use plurix_wire::PAGE_BYTES;
+
+use super::{WorkerPages, Workload, print_value, read_value, spawn_team, start_server};
+use crate::disk;
+use crate::echo::EchoBaseline;
+use crate::measurement::Measurement;
+use crate::message_sizes::MessageSizes;
+use crate::process::{Affinity, Transport, WaitMode};
+use crate::timing::{Plan, monotonic_ns, ms_between};
+
+/// Rounds are long, so a few will do.
+const MAX_ROUNDS: usize = 7;
+/// Each barrier behind a phase is a cut.
+const INTERVAL: Duration = Duration::from_millis(1);
+/// What a raw transfer moves at a time.
+const CHUNK_BYTES: usize = 1 << 20;
+/// Images that nobody needs any more are removed meanwhile.
+const CLEANUP_DELAY: Duration = Duration::from_millis(500);
+
+/// Changes all of the worker's pages, each time that a line comes from its standard input, so often.
+pub(super) fn phase(
+    checkpoints: u64,
+    worker: &Worker<'_>,
+    own: &WorkerPages,
+    phase: u64,
+) -> plurix::Result<Phase<()>> {
+    // The first line is not measured.
+    if phase == 0 {
+        own.fill(worker)?;
+        return Ok(Phase::Continue);
+    }
+    let input = std::io::stdin().lock().read_line(&mut String::new());
+    input.map_err(|error| worker.abort(error))?;
+    if phase > checkpoints {
+        return Ok(Phase::Done(()));
+    }
+    own.touch(worker, phase as u8, |_| true)?;
+    print_value("cut", monotonic_ns());
+    Ok(Phase::Continue)
+}
+
+pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    let directory = tempfile::tempdir()?;
+    let mut server = start_server(directory.path())?;
+    let rounds = plan.pairs.min(MAX_ROUNDS);
+    let bytes = plan.heap_pages * PAGE_BYTES as u64;
+    let mut stations = spawn_team(
+        &server,
+        Workload::Full,
+        plan.heap_pages,
+        INTERVAL,
+        rounds as u64,
+    )?;
+    server.next_checkpoint()?;
+    let sizes = MessageSizes {
+        request: 1,
+        reply: CHUNK_BYTES,
+    };
+    let (transport, wait_mode) = (Transport::Unix, WaitMode::Blocking);
+    let mut baseline =
+        EchoBaseline::start(directory.path(), transport, wait_mode, sizes, Affinity::Any)?;
+    let (mut heap, mut disk) = (Vec::new(), Vec::new());
+    for _ in 0..rounds {
+        std::thread::sleep(CLEANUP_DELAY);
+        stations.iter_mut().try_for_each(|it| it.send_line("go"))?;
+        let barrier_times = stations
+            .iter_mut()
+            .map(|station| read_value(station, "cut"));
+        let barrier_times = barrier_times.collect::<Result<Vec<u64>>>()?;
+        let barrier_at_ns = barrier_times
+            .into_iter()
+            .max()
+            .context("there are stations")?;
+        let checkpoint = server.next_checkpoint()?;
+        let rate = |seconds: f64| bytes as f64 / 1e6 / seconds;
+        std::thread::sleep(CLEANUP_DELAY);
+        let started = Instant::now();
+        for _ in 0..bytes / CHUNK_BYTES as u64 {
+            baseline.client.round_trip()?;
+        }
+        let sent = rate(started.elapsed().as_secs_f64());
+        let written = rate(disk::time_direct_write(directory.path(), checkpoint.bytes)?);
+        // The page server begins a checkpoint as soon as it has the line.
+        heap.push((
+            rate(ms_between(barrier_at_ns, checkpoint.started_at_ns) / 1e3),
+            sent,
+        ));
+        disk.push((
+            rate(ms_between(barrier_at_ns, checkpoint.completed_at_ns) / 1e3),
+            written,
+        ));
+    }
+    // They end together.
+    stations.iter_mut().try_for_each(|it| it.send_line("end"))?;
+    stations
+        .into_iter()
+        .try_for_each(|it| it.shutdown().map(drop))?;
+    let measurement = |name, until, baseline, rounds: &[(f64, f64)]| {
+        let description = format!(
+            "from a cut until a line of {} is {until}",
+            plan.heap_size_label()
+        );
+        Measurement::with_baseline(name, description, "MB/s", baseline, rounds)
+    };
+    Ok(vec![
+        measurement(
+            "lines-speed-heap",
+            "in the page server's heap, nobody computes",
+            "as many bytes through one raw Unix socket, in pieces of 1 MiB",
+            &heap,
+        ),
+        measurement(
+            "lines-speed-disk",
+            "on disk",
+            "the same bytes with O_DIRECT in pieces of 1 MiB, fdatasync",
+            &disk,
+        ),
+    ])
+}

@@ -1,0 +1,85 @@
+//! How long it takes until a transaction that waits for a change goes on: a number goes to and fro
+//! between two stations, each of which waits for it. A hand-over is one commit, the message to who
+//! waits, and the begin of its next attempt.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use plurix::{Ptr, Station};
+
+use super::heap_layout::word_at;
+use crate::measurement::Measurement;
+use crate::process::{Server, Transport};
+use crate::timing::Plan;
+
+/// Who waits gives up after this: the other one has failed.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    let transports = [Transport::Shared, Transport::Unix];
+    let measurements = transports.map(|transport| measure(plan, transport));
+    measurements.into_iter().collect()
+}
+
+fn measure(plan: &Plan, transport: Transport) -> Result<Measurement> {
+    let directory = tempfile::tempdir()?;
+    let server = Server::start(directory.path(), transport)?;
+    let join = || Station::join(&server.address, transport.station_options());
+    let (mut first, mut second) = (join()?, join()?);
+    let mut rounds = Vec::new();
+    let (ping, pong) = (word_at(0, 0), word_at(1, 0));
+    let mut number = 0;
+    for _ in 0..plan.rounds {
+        let from = number + 1;
+        number += plan.round_trips as u64;
+        let to = number;
+        let elapsed = std::thread::scope(|scope| {
+            let responder = scope.spawn(|| {
+                (from..=to).try_for_each(|number| {
+                    wait_for(&mut second, ping, number)?;
+                    put(&mut second, pong, number)
+                })
+            });
+            let started = Instant::now();
+            let result = (from..=to).try_for_each(|number| {
+                put(&mut first, ping, number)?;
+                wait_for(&mut first, pong, number)
+            });
+            let elapsed = started.elapsed();
+            responder
+                .join()
+                .expect("a station's thread does not panic")?;
+            result.map(|()| elapsed)
+        })?;
+        let handoff = elapsed.as_secs_f64() * 1e6 / (2 * plan.round_trips) as f64;
+        let started = Instant::now();
+        for number in from..=to {
+            put(&mut first, word_at(2, 0), number)?;
+        }
+        let commit = started.elapsed().as_secs_f64() * 1e6 / plan.round_trips as f64;
+        rounds.push((handoff, commit));
+    }
+    let name = format!("wake-{}", transport.name());
+    let description = format!(
+        "from a commit to the next attempt of who waits for it, in another station, {}",
+        transport.description()
+    );
+    Ok(Measurement::with_baseline(
+        name,
+        description,
+        "µs",
+        "a commit with nobody waiting",
+        &rounds,
+    ))
+}
+
+fn put(station: &mut Station, word: Ptr<u64>, number: u64) -> plurix::Result<()> {
+    station.transaction(|tx| tx.set(word, number))
+}
+
+fn wait_for(station: &mut Station, word: Ptr<u64>, number: u64) -> plurix::Result<()> {
+    station.transaction(|tx| match *tx.get(word)? {
+        found if found == number => Ok(()),
+        _ => Err(tx.wait_for_change_for(WAIT_TIMEOUT)),
+    })
+}

@@ -1,0 +1,225 @@
+//! Writing a log of small commits, and reading it again: by the store alone, with the bytes put into a flat
+//! heap, and by a leader that starts.
+
+use std::convert::Infallible;
+use std::fs;
+use std::hint::black_box;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use plurix_apps::bank::SplitMix64;
+use plurix_protocol::leader::{Leader, Settings};
+use plurix_store::{Options, RealDisk, Store, boot_id};
+use plurix_wire::message::Member;
+use plurix_wire::wal_record::{Body, Record, Stamp};
+use plurix_wire::{
+    ClusterId, CommitId, CommitSequence, Durability, Incarnation, PAGE_BYTES, PageNumber,
+    StationId, Term, WriteSet, WriteSetBuilder,
+};
+
+use super::durable::raw_sync_us;
+use crate::machine::PinGuard;
+use crate::measurement::{Measurement, Target};
+use crate::timing::{CpuTimer, Latencies, Plan};
+
+/// Pages that the commits change.
+const PAGES: u64 = 4096;
+/// Different commits; the log repeats them.
+const DISTINCT_COMMITS: u64 = 8192;
+const HEAP_BYTES: u64 = PAGES * PAGE_BYTES as u64;
+/// Rounds are long, so a few will do.
+const MAX_ROUNDS: usize = 7;
+
+pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
+    let _pinned = PinGuard::new(0)?;
+    let directory = tempfile::tempdir()?;
+    let path = directory.path().join("heap");
+    let mut writer = Writer::new(&path, Durability::Memory)?;
+    let started = CpuTimer::start();
+    let record_bytes = (0..plan.log_commits).try_fold(0, |_, _| writer.commit())?;
+    let append = started.elapsed().as_nanos() as f64 / plan.log_commits as f64;
+    drop(writer);
+    let rate = |elapsed: Duration| plan.log_commits as f64 / elapsed.as_secs_f64();
+    let (mut store_rounds, mut leader_rounds) = (Vec::new(), Vec::new());
+    for _ in 0..plan.rounds.min(MAX_ROUNDS) {
+        let baseline = checksum_rate(&path)? / record_bytes as f64;
+        store_rounds.push((rate(replay_into_buffer(&path, plan.log_commits)?), baseline));
+        leader_rounds.push((rate(replay_into_leader(&path, plan.log_commits)?), baseline));
+    }
+    let log = format!(
+        "{} M commits of two 8-byte runs in {PAGES} pages, {record_bytes} bytes of log each",
+        plan.log_commits as f64 / 1e6,
+    );
+    let baseline = "to read the files and compute their CRC-32";
+    let measurement = |name, description, rounds: &[(f64, f64)]| {
+        let measurement =
+            Measurement::with_baseline(name, description, "commits/s", baseline, rounds);
+        measurement.target(Target::ValueAtLeast(1.5e6)).note(&log)
+    };
+    let description = format!("to append a commit of {record_bytes} bytes in memory mode");
+    let append = Measurement::new("append", description, "ns", vec![append]);
+    let description = "to append a commit and bring it on disk, p50";
+    let (sync_description, syncs) = (
+        "one 4 KiB overwrite + fdatasync",
+        measure_syncs(directory.path(), plan)?,
+    );
+    let store_description = "replay by the store, into a flat heap";
+    Ok(vec![
+        append,
+        Measurement::with_baseline("append-sync", description, "µs", sync_description, &syncs),
+        measurement("replay-store", store_description, &store_rounds),
+        measurement(
+            "replay-leader",
+            "replay by the store and the leader",
+            &leader_rounds,
+        ),
+    ])
+}
+
+fn open(path: &Path, durability: Durability) -> Result<Store<RealDisk>> {
+    let options = Options {
+        durability,
+        ..Options::new(HEAP_BYTES, ClusterId([1; 16]), boot_id()?)
+    };
+    Ok(Store::create_or_open(RealDisk::new(path), options)?)
+}
+
+/// Writes commits of one station to a new log.
+struct Writer {
+    store: Store<RealDisk>,
+    incarnation: Incarnation,
+    writes: Vec<WriteSet>,
+    sequence: CommitSequence,
+}
+
+impl Writer {
+    fn new(path: &Path, durability: Durability) -> Result<Self> {
+        let mut store = open(path, durability)?;
+        store.replay(|_| Ok::<_, Infallible>(()))?;
+        let term = store.next_term();
+        store.append(&Record::term_start(term, store.last()))?;
+        let incarnation = Incarnation::of(term, 1);
+        let mut writer = Self {
+            store,
+            incarnation,
+            writes: write_sets(),
+            sequence: CommitSequence(0),
+        };
+        writer.append(Body::Joined(Member {
+            station: StationId(1),
+            incarnation,
+            observer: false,
+        }))?;
+        Ok(writer)
+    }
+
+    /// Appends a commit; returns its bytes.
+    fn commit(&mut self) -> Result<u64> {
+        let acknowledged = self.sequence;
+        self.sequence = acknowledged.next();
+        self.append(Body::Commit {
+            id: CommitId::new(self.incarnation, self.sequence),
+            acknowledged,
+            writes: self.writes[(self.sequence.0 % DISTINCT_COMMITS) as usize].clone(),
+        })
+    }
+
+    fn append(&mut self, body: Body) -> Result<u64> {
+        let mut stamp: Stamp = self.store.last();
+        if matches!(body, Body::Commit { .. }) {
+            stamp.number = stamp.number.next();
+        }
+        let record = Record { stamp, body };
+        let bytes = record.encoded_bytes() as u64;
+        self.store.maintain(Duration::ZERO);
+        while self.store.commit_capacity() < bytes {
+            self.store.maintain(Duration::ZERO);
+        }
+        self.store.append(&record)?;
+        Ok(bytes)
+    }
+}
+
+/// Microseconds that a commit takes until it is on disk, and one raw write, round by round.
+fn measure_syncs(directory: &Path, plan: &Plan) -> Result<Vec<(f64, f64)>> {
+    let mut writer = Writer::new(&directory.join("durable"), Durability::Durable)?;
+    let mut rounds = Vec::new();
+    for _ in 0..plan.rounds.min(MAX_ROUNDS) {
+        let baseline = raw_sync_us(directory, plan)?;
+        let measured = Latencies::measure(plan.warm_up() / 4, plan.round_trips / 8, || {
+            writer.commit()?;
+            writer.store.sync()?;
+            anyhow::Ok(())
+        })?;
+        rounds.push((measured.p50(), baseline));
+    }
+    Ok(rounds)
+}
+
+fn write_sets() -> Vec<WriteSet> {
+    let mut random = SplitMix64::new(11);
+    let mut builder = WriteSetBuilder::new();
+    (0..DISTINCT_COMMITS)
+        .map(|_| {
+            let page = PageNumber(random.next_below(PAGES) as u32);
+            let at = random.next_below(PAGE_BYTES as u64 / 16) as usize * 8;
+            builder.push(page, at, &random.next_u64().to_le_bytes());
+            builder.push(page, at + PAGE_BYTES / 2, &random.next_u64().to_le_bytes());
+            builder.finish()
+        })
+        .collect()
+}
+
+/// Bytes a second at which the files of the log can be read and their checksum computed.
+fn checksum_rate(path: &Path) -> Result<f64> {
+    let started = CpuTimer::start();
+    let mut bytes = 0;
+    for entry in fs::read_dir(path.join("log"))? {
+        let segment = fs::read(entry?.path())?;
+        black_box(crc32fast::hash(&segment));
+        bytes += segment.len();
+    }
+    Ok(bytes as f64 / started.elapsed().as_secs_f64())
+}
+
+fn replay_into_buffer(path: &Path, count: u64) -> Result<Duration> {
+    let mut heap = vec![1u8; HEAP_BYTES as usize];
+    let mut store = open(path, Durability::Memory)?;
+    let started = CpuTimer::start();
+    let recovered = store.replay(|record| {
+        let Body::Commit { writes, .. } = &record.body else {
+            return Ok(());
+        };
+        for section in writes.sections() {
+            let page = section.page().offset() as usize;
+            for extent in section.extents() {
+                let at = page + usize::from(extent.offset);
+                let target = heap.get_mut(at..at + extent.bytes.len());
+                target
+                    .ok_or("a page beyond the heap")?
+                    .copy_from_slice(extent.bytes);
+            }
+        }
+        Ok::<_, &str>(())
+    })?;
+    let elapsed = started.elapsed();
+    black_box(&heap);
+    ensure!(
+        recovered.last.number.0 == count,
+        "the whole log is replayed"
+    );
+    Ok(elapsed)
+}
+
+fn replay_into_leader(path: &Path, count: u64) -> Result<Duration> {
+    let durability = Durability::Memory;
+    let mut leader = Leader::new(Settings::new(HEAP_BYTES, durability));
+    let mut store = open(path, Durability::Memory)?;
+    let started = CpuTimer::start();
+    store.replay(|record| leader.replay(record))?;
+    let elapsed = started.elapsed();
+    ensure!(leader.last_commit().0 == count, "the whole log is replayed");
+    ensure!(leader.term() >= Term(1), "a term wrote the log");
+    Ok(elapsed)
+}

@@ -1,0 +1,380 @@
+//! One result: what was measured, the floor of the same run, their ratio, and the target.
+
+use std::fmt;
+
+use serde::Serialize;
+
+/// A measured quantity over several rounds.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+pub(crate) struct Percentiles {
+    /// Half of the rounds lie below.
+    pub(crate) median: f64,
+    /// A tenth of the rounds lies below.
+    pub(crate) p10: f64,
+    /// A tenth of the rounds lies above.
+    pub(crate) p90: f64,
+}
+
+impl Percentiles {
+    /// The spread of `samples`, by nearest rank.
+    ///
+    /// # Panics
+    /// If there are none: a benchmark without rounds has measured nothing.
+    pub(crate) fn from_samples(mut samples: Vec<f64>) -> Self {
+        assert!(!samples.is_empty(), "a benchmark has rounds");
+        samples.sort_by(f64::total_cmp);
+        Self {
+            median: percentile(&samples, 50),
+            p10: percentile(&samples, 10),
+            p90: percentile(&samples, 90),
+        }
+    }
+}
+
+/// The median of `samples`, for a note.
+pub(crate) fn format_median(samples: impl IntoIterator<Item = f64>) -> String {
+    format_number(Percentiles::from_samples(samples.into_iter().collect()).median)
+}
+
+/// The `percent`-th percentile of ascending samples, by nearest rank.
+pub(crate) fn percentile(sorted: &[f64], percent: usize) -> f64 {
+    sorted[(sorted.len() - 1) * percent / 100]
+}
+
+/// Where a median is, with a confidence of 95 %.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+pub(crate) struct ConfidenceInterval {
+    pub(crate) lower: f64,
+    pub(crate) upper: f64,
+}
+
+impl ConfidenceInterval {
+    /// The narrowest pair of order statistics, as far from either end, between which the median of
+    /// what was sampled lies in 95 of 100 cases: how many samples are below it is binomial (sign
+    /// test; Conover, Practical Nonparametric Statistics, 3.2). `None` for fewer than six samples,
+    /// whose extremes do not suffice.
+    fn of_median(mut samples: Vec<f64>) -> Option<Self> {
+        samples.sort_by(f64::total_cmp);
+        let count = samples.len();
+        // The probability that fewer than `rank` + 1 samples are on one side of the median.
+        let (mut tail, mut term) = (0.0, 0.5f64.powi(i32::try_from(count).ok()?));
+        let mut from = None;
+        for rank in 0..count / 2 {
+            tail += term;
+            if tail > 0.025 {
+                break;
+            }
+            from = Some(rank);
+            term *= (count - rank) as f64 / (rank + 1) as f64;
+        }
+        let from = from?;
+        Some(Self {
+            lower: samples[from],
+            upper: samples[count - 1 - from],
+        })
+    }
+}
+
+impl fmt::Display for ConfidenceInterval {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "in {:.3}–{:.3}", self.lower, self.upper)
+    }
+}
+
+/// What a figure is to reach.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Target {
+    /// The value, at most.
+    ValueAtMost(f64),
+    /// The value, at least.
+    ValueAtLeast(f64),
+    /// The value divided by the floor, at most.
+    RatioAtMost(f64),
+    /// The value divided by the floor, at least.
+    RatioAtLeast(f64),
+    /// The value less the floor, at most.
+    ExcessAtMost(f64),
+    /// Nothing: the figure explains another one.
+    None,
+}
+
+/// The head of a table of figures.
+pub(crate) const MARKDOWN_HEADER: &str =
+    "| what | median (p10–p90) | floor | ratio | target | met |
+|---|---|---|---|---|---|";
+
+/// What no implementation could beat here, or what the figure is compared with.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct Baseline {
+    /// What it is.
+    pub(crate) description: String,
+    /// In the figure's unit.
+    pub(crate) value: Percentiles,
+}
+
+/// One result.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct Measurement {
+    pub(crate) name: String,
+    pub(crate) description: String,
+    pub(crate) unit: &'static str,
+    pub(crate) value: Percentiles,
+    pub(crate) baseline: Option<Baseline>,
+    /// Of value and floor, round by round.
+    pub(crate) ratio: Option<Percentiles>,
+    /// Value less floor, round by round.
+    pub(crate) excess: Option<Percentiles>,
+    /// Where the median of the ratio is, with a confidence of 95 %.
+    pub(crate) ratio_interval: Option<ConfidenceInterval>,
+    pub(crate) target: Target,
+    pub(crate) target_met: Option<bool>,
+    pub(crate) notes: Vec<String>,
+}
+
+impl Measurement {
+    /// A figure without a floor or a target.
+    pub(crate) fn new(
+        name: impl Into<String>,
+        description: impl Into<String>,
+        unit: &'static str,
+        values: Vec<f64>,
+    ) -> Self {
+        Self {
+            name: name.into(),
+            description: description.into(),
+            unit,
+            value: Percentiles::from_samples(values),
+            baseline: None,
+            ratio: None,
+            excess: None,
+            ratio_interval: None,
+            target: Target::None,
+            target_met: None,
+            notes: Vec::new(),
+        }
+    }
+
+    /// A figure from rounds of (value, floor).
+    pub(crate) fn with_baseline(
+        name: impl Into<String>,
+        description: impl Into<String>,
+        unit: &'static str,
+        baseline: impl Into<String>,
+        rounds: &[(f64, f64)],
+    ) -> Self {
+        let values = rounds.iter().map(|(value, _)| *value).collect();
+        let baselines = rounds.iter().map(|(_, baseline)| *baseline).collect();
+        let ratios: Vec<f64> = rounds
+            .iter()
+            .map(|(value, baseline)| value / baseline)
+            .collect();
+        let excess = rounds.iter().map(|(value, baseline)| value - baseline);
+        Self {
+            baseline: Some(Baseline {
+                description: baseline.into(),
+                value: Percentiles::from_samples(baselines),
+            }),
+            ratio_interval: ConfidenceInterval::of_median(ratios.clone()),
+            ratio: Some(Percentiles::from_samples(ratios)),
+            excess: Some(Percentiles::from_samples(excess.collect())),
+            ..Self::new(name, description, unit, values)
+        }
+    }
+
+    /// Says what it is to reach.
+    pub(crate) fn target(mut self, target: Target) -> Self {
+        self.target = target;
+        self.target_met = self.meets_target();
+        self
+    }
+
+    /// Adds what a reader should know beside the numbers.
+    pub(crate) fn note(mut self, note: impl Into<String>) -> Self {
+        self.notes.push(note.into());
+        self
+    }
+
+    /// Whether the median reaches the target; `None` if there is none, or nothing to compare with.
+    pub(crate) fn meets_target(&self) -> Option<bool> {
+        let ratio = self.ratio.map(|ratio| ratio.median);
+        match self.target {
+            Target::ValueAtMost(max) => Some(self.value.median <= max),
+            Target::ValueAtLeast(min) => Some(self.value.median >= min),
+            Target::RatioAtMost(max) => ratio.map(|ratio| ratio <= max),
+            Target::RatioAtLeast(min) => ratio.map(|ratio| ratio >= min),
+            Target::ExcessAtMost(max) => self.excess.map(|excess| excess.median <= max),
+            Target::None => None,
+        }
+    }
+
+    /// The figure as a row of [`MARKDOWN_HEADER`]'s table.
+    pub(crate) fn markdown_row(&self) -> String {
+        let format_range = |percentiles: &Percentiles| {
+            let Percentiles { median, p10, p90 } = *percentiles;
+            format!(
+                "{} ({}–{})",
+                format_number(median),
+                format_number(p10),
+                format_number(p90)
+            )
+        };
+        let baseline = self.baseline.as_ref().map_or("–".to_owned(), |baseline| {
+            format!(
+                "{}: {}",
+                baseline.description,
+                format_range(&baseline.value)
+            )
+        });
+        let ratio = self.ratio.as_ref().map_or("–".to_owned(), |ratio| {
+            let interval = self
+                .ratio_interval
+                .map(|interval| format!("; median {interval}"));
+            format!("{}{}", format_range(ratio), interval.unwrap_or_default())
+        });
+        let met = match self.meets_target() {
+            Some(true) => "yes",
+            Some(false) => "**no**",
+            None => "–",
+        };
+        format!(
+            "| `{}`: {} | {} {} | {baseline} | {ratio} | {} | {met} |",
+            self.name,
+            self.description,
+            format_range(&self.value),
+            self.unit,
+            self.target_text(),
+        )
+    }
+
+    fn target_text(&self) -> String {
+        match self.target {
+            Target::ValueAtMost(max) => format!("≤ {} {}", format_number(max), self.unit),
+            Target::ValueAtLeast(min) => format!("≥ {} {}", format_number(min), self.unit),
+            Target::RatioAtMost(max) => format!("≤ {max} × floor"),
+            Target::RatioAtLeast(min) => format!("≥ {min} × reference"),
+            Target::ExcessAtMost(max) => format!("≤ floor + {} {}", format_number(max), self.unit),
+            Target::None => "none".to_owned(),
+        }
+    }
+}
+
+impl fmt::Display for Measurement {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mark = match self.meets_target() {
+            Some(true) => "met",
+            Some(false) => "NOT MET",
+            None => "-",
+        };
+        writeln!(f, "{}: {}", self.name, self.description)?;
+        let row = |label: &str, percentiles: &Percentiles, unit: &str| {
+            format!(
+                "  {label:<9} {:>12} {unit:<10} ({} to {})",
+                format_number(percentiles.median),
+                format_number(percentiles.p10),
+                format_number(percentiles.p90)
+            )
+        };
+        writeln!(f, "{}", row("value", &self.value, self.unit))?;
+        if let Some(baseline) = &self.baseline {
+            let baseline_row = row("floor", &baseline.value, self.unit);
+            writeln!(f, "{baseline_row}  {}", baseline.description)?;
+        }
+        if let Some(ratio) = &self.ratio {
+            write!(f, "{}", row("ratio", ratio, "×"))?;
+            match self.ratio_interval {
+                Some(interval) => writeln!(f, "  median {interval}")?,
+                None => writeln!(f)?,
+            }
+        }
+        if let (Target::ExcessAtMost(_), Some(excess)) = (self.target, &self.excess) {
+            writeln!(f, "{}", row("excess", excess, self.unit))?;
+        }
+        write!(f, "  {:<9} {:>12} {mark}", "target", self.target_text())?;
+        for note in &self.notes {
+            write!(f, "\n  note      {note}")?;
+        }
+        Ok(())
+    }
+}
+
+/// A number with three significant digits, or all digits before the point.
+pub(crate) fn format_number(value: f64) -> String {
+    let magnitude = value.abs();
+    if magnitude >= 100.0 {
+        group_digits(value)
+    } else if magnitude >= 10.0 {
+        format!("{value:.1}")
+    } else {
+        format!("{value:.2}")
+    }
+}
+
+/// A whole number with its thousands apart.
+fn group_digits(value: f64) -> String {
+    let digits = format!("{value:.0}");
+    let mut text = String::new();
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
+            text.push(' ');
+        }
+        text.push(digit);
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ratio_is_computed_per_round() {
+        // The machine was twice as slow in the second round; the ratio does not notice.
+        let rounds = [(3.0, 2.0), (6.0, 4.0), (3.0, 2.0)];
+        let measurement = Measurement::with_baseline("n", "w", "µs", "f", &rounds)
+            .target(Target::RatioAtMost(1.5));
+        assert_eq!(
+            measurement.ratio.map(|ratio| (ratio.p10, ratio.p90)),
+            Some((1.5, 1.5))
+        );
+        assert_eq!(measurement.meets_target(), Some(true));
+    }
+
+    #[test]
+    fn ratio_target_without_baseline_is_undecided() {
+        let measurement =
+            Measurement::new("n", "w", "1/s", vec![1.0]).target(Target::RatioAtLeast(3.0));
+        assert_eq!(measurement.meets_target(), None);
+    }
+
+    #[test]
+    fn excess_is_computed_per_round() {
+        let rounds = [(3.0, 2.0), (6.0, 5.5), (3.0, 1.0)];
+        let measurement = Measurement::with_baseline("n", "w", "ms", "f", &rounds)
+            .target(Target::ExcessAtMost(1.0));
+        assert_eq!(measurement.excess.map(|excess| excess.median), Some(1.0));
+        assert_eq!(measurement.meets_target(), Some(true));
+    }
+
+    #[test]
+    fn confidence_interval_matches_sign_test_tables() {
+        // The ranks for 95 % that tables of the sign test have: 1 of 6, 2 of 9, 6 of 20.
+        let samples = |count: u32| (1..=count).map(f64::from).collect();
+        assert_eq!(ConfidenceInterval::of_median(samples(5)), None);
+        for (count, rank) in [(6, 1.0), (8, 1.0), (9, 2.0), (20, 6.0)] {
+            let interval = ConfidenceInterval::of_median(samples(count))
+                .map(|found| (found.lower, found.upper));
+            assert_eq!(interval, Some((rank, f64::from(count) + 1.0 - rank)));
+        }
+    }
+
+    #[test]
+    fn percentiles_use_nearest_rank() {
+        let percentiles = Percentiles::from_samples((0..=100).rev().map(f64::from).collect());
+        assert_eq!(
+            (percentiles.p10, percentiles.median, percentiles.p90),
+            (10.0, 50.0, 90.0)
+        );
+        assert_eq!(Percentiles::from_samples(vec![7.0]).p90, 7.0);
+    }
+}

@@ -1,0 +1,95 @@
+//! The sizes of the messages that a commit and a miss take, so that the raw round trip they are
+//! compared with carries the same bytes.
+
+use anyhow::Result;
+use plurix_wire::frame;
+use plurix_wire::message::{
+    Batch, Commit, FetchedPage, IncarnationTag, PageCacheLines, PageContent, PageRange, Request,
+    StreamItem, ToLeader, ToStation,
+};
+use plurix_wire::{
+    CacheLineMask, CommitNumber, CommitSequence, Generation, Incarnation, PAGE_BYTES, PageNumber,
+    StreamSequence, Term, WriteSetBuilder,
+};
+use serde::{Deserialize, Serialize};
+
+/// Numbers are sent in as few bytes as they need; this is a station's ten-thousandth commit.
+const TYPICAL_SEQUENCE: u64 = 10_000;
+
+/// Bytes of a request and of its answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MessageSizes {
+    pub(crate) request: usize,
+    pub(crate) reply: usize,
+}
+
+/// One line read and another one opened, eight bytes of which change.
+pub(crate) fn commit(read: (PageNumber, u32), written: (PageNumber, u32)) -> Result<MessageSizes> {
+    let mut builder = WriteSetBuilder::new();
+    builder.push(written.0, written.1 as usize * 64, &[0xab; 8]);
+    let lines = |(page, line): (PageNumber, u32)| PageCacheLines {
+        page,
+        cache_lines: CacheLineMask(1 << line),
+    };
+    let request = Request::Commit(Commit {
+        sequence: CommitSequence(TYPICAL_SEQUENCE),
+        acknowledged: CommitSequence(TYPICAL_SEQUENCE - 1),
+        snapshot: CommitNumber(TYPICAL_SEQUENCE),
+        follows: None,
+        dirty: Vec::new(),
+        reads: vec![lines(read), lines(written)],
+        writes: builder.finish(),
+    });
+    let item = StreamItem::Committed {
+        sequence: CommitSequence(TYPICAL_SEQUENCE),
+        number: CommitNumber(TYPICAL_SEQUENCE),
+    };
+    encoded_sizes(request, item)
+}
+
+/// One page of bytes.
+pub(crate) fn miss(page: PageNumber) -> Result<MessageSizes> {
+    let range = PageRange {
+        first: page,
+        count: 1,
+    };
+    let snapshot = CommitNumber(TYPICAL_SEQUENCE);
+    let served = FetchedPage {
+        page,
+        base: snapshot,
+        held_from: snapshot,
+        content: PageContent::Bytes(vec![1; PAGE_BYTES].into()),
+        deltas: Vec::new(),
+    };
+    encoded_sizes(
+        Request::Fetch {
+            range,
+            snapshot,
+            allow_follower_read: false,
+        },
+        StreamItem::Page(Box::new(served)),
+    )
+}
+
+fn encoded_sizes(request: Request, item: StreamItem) -> Result<MessageSizes> {
+    let request = ToLeader::Request(
+        IncarnationTag::new(Incarnation::of(Term(1), 1), Generation(0)),
+        request,
+    );
+    let reply = ToStation::Batch(Batch {
+        term: Term(1),
+        generation: Generation(0),
+        sequence: StreamSequence(TYPICAL_SEQUENCE),
+        through: CommitNumber(TYPICAL_SEQUENCE),
+        durable: CommitNumber(TYPICAL_SEQUENCE),
+        last: true,
+        items: vec![item],
+    });
+    let (mut request_frame, mut reply_frame) = (Vec::new(), Vec::new());
+    frame::encode(&request, &mut request_frame)?;
+    frame::encode(&reply, &mut reply_frame)?;
+    Ok(MessageSizes {
+        request: request_frame.len(),
+        reply: reply_frame.len(),
+    })
+}

@@ -1,0 +1,73 @@
+//! The byte ranges that the running transaction overwrote blindly, that is, without having read
+//! them. They are sent whole, whether or not the bytes differ from the old ones: another commit may
+//! have changed those meanwhile, and the blind write must win.
+
+use std::ops::Range;
+
+use plurix_wire::{ByteRanges, CACHE_LINE_BYTES};
+
+/// Returns for ascending lines which of their bytes were overwritten blindly.
+pub(super) struct Cursor<'a> {
+    rest: &'a [Range<u64>],
+}
+
+impl<'a> Cursor<'a> {
+    /// One before the first of these bytes.
+    pub(super) fn new(blind: &'a mut ByteRanges) -> Self {
+        Self {
+            rest: blind.sorted(),
+        }
+    }
+
+    /// Whether some of these bytes were overwritten blindly; they come behind those of the call before.
+    pub(super) fn overlaps(&mut self, bytes: &Range<usize>) -> bool {
+        self.skip_to(bytes.start as u64);
+        let first = self.rest.first();
+        first.is_some_and(|range| range.start < bytes.end as u64)
+    }
+
+    /// Leaves behind what ends before `start`.
+    fn skip_to(&mut self, start: u64) {
+        let skipped = self
+            .rest
+            .iter()
+            .take_while(|range| range.end <= start)
+            .count();
+        self.rest = &self.rest[skipped..];
+    }
+
+    /// The bytes of the line that begins at offset `start`, bit `i` for byte `i`; `start` is larger
+    /// than at the call before.
+    pub(super) fn mask(&mut self, start: u64) -> u64 {
+        let end = start + CACHE_LINE_BYTES as u64;
+        self.skip_to(start);
+        let overlapping = self.rest.iter().take_while(|range| range.start < end);
+        overlapping.fold(0, |mask, range| {
+            let (first, last) = (range.start.max(start) - start, range.end.min(end) - start);
+            mask | (u64::MAX >> (CACHE_LINE_BYTES as u64 - (last - first))) << first
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn masks(ranges: &[Range<u64>], lines: &[u64]) -> Vec<u64> {
+        let mut blind = ByteRanges::default();
+        ranges.iter().for_each(|range| blind.add(range.clone()));
+        let mut cursor = Cursor::new(&mut blind);
+        lines
+            .iter()
+            .map(|line| cursor.mask(line * CACHE_LINE_BYTES as u64))
+            .collect()
+    }
+
+    #[test]
+    fn masks_are_independent_of_insertion_order() {
+        let short = masks(&[130..132, 0..4, 2..8, 63..65], &[0, 1, 2, 3]);
+        assert_eq!(short, [0xff | 1 << 63, 1, 0b1100, 0]);
+        let long = masks(&[100..300, 10..110], &[1, 3, 4]);
+        assert_eq!(long, [u64::MAX, u64::MAX, (1 << 44) - 1]);
+    }
+}

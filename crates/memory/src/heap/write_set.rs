@@ -1,0 +1,254 @@
+//! The end of a transaction: what it read, what it changed, and whether its bytes stay.
+//!
+//! The write set is found line by line, from the undo in ascending order:
+//!
+//! ```text
+//!  old  . . a b c d . . . .      changed bytes (diff), and
+//!  new  . . A b C D . . x x      bytes overwritten blindly (x), even if the same as before
+//!  runs     [     ]     [ ]      a gap of unchanged bytes up to 8 is bridged where it was read
+//! ```
+//!
+//! To bridge a gap is safe in lines that were read, because the commit is refused if anybody else
+//! changed them; in a line overwritten blindly, it would undo the change of another station.
+
+#![allow(unsafe_code)]
+
+use std::ops::Range;
+use std::slice;
+
+use plurix_wire::message::PageCacheLines;
+use plurix_wire::mutant::{self, Mutant};
+use plurix_wire::{CACHE_LINE_BYTES, CacheLineMask, PAGE_BYTES, PageBytes, PageNumber, WriteSet};
+
+use super::HeapMemory;
+use super::page_table::PageTable;
+use crate::simd_compare::CacheLine;
+
+/// A run costs four bytes beside its contents, and everybody who reads it some time: so much as another few bytes.
+/// Numbers of which only the lower bytes have changed are one run.
+const GAP_BYTES_MAX: usize = 8;
+
+impl HeapMemory {
+    /// Whether the transaction opened or overwrote anything, changed or not.
+    #[must_use]
+    pub fn has_writes(&self) -> bool {
+        !self.undo.is_empty()
+    }
+
+    /// The lines read or opened, ascending by page; not those only overwritten.
+    #[must_use]
+    pub fn read_set(&self) -> Vec<PageCacheLines> {
+        let mut reads = Vec::new();
+        self.table.for_each_touched(|page, read| {
+            if read != 0 {
+                reads.push(PageCacheLines {
+                    page,
+                    cache_lines: CacheLineMask(read),
+                });
+            }
+        });
+        reads
+    }
+
+    /// What the transaction changed: the bytes that differ from before, and all that were
+    /// overwritten. Empty if there are none. The transaction goes on.
+    pub fn write_set(&mut self) -> WriteSet {
+        let Self {
+            memory,
+            table,
+            undo,
+            blind_writes: blind,
+            comparer,
+            builder,
+            pending: _,
+        } = self;
+        let mut push = |extent: Range<usize>| {
+            let (page, offset) = (
+                PageNumber::containing(extent.start as u64),
+                extent.start % PAGE_BYTES,
+            );
+            // SAFETY: `&mut self` excludes writers; the page is present, as all that was saved.
+            let bytes = unsafe { memory.array::<PAGE_BYTES>(extent.start - offset) };
+            builder.push(page, offset, &bytes[offset..offset + extent.len()]);
+        };
+        let mut overwritten = super::blind_writes::Cursor::new(blind);
+        let mut pending: Option<Range<usize>> = None;
+        let drops_silent_stores = mutant::triggers(Mutant::DropSilentStores);
+        for extent in undo.sorted().flat_map(|extent| extent.split_by_page()) {
+            let range = extent.range();
+            // SAFETY: the lines lie in a present page; `&mut self` excludes writers, for as long as the comparison
+            // takes.
+            let current: &[CacheLine] = unsafe {
+                slice::from_raw_parts(memory.pointer(range.start).cast(), extent.lines.len())
+            };
+            // Most of what was opened at once is often as it was, which is quickly seen of all lines together.
+            let is_long = extent.lines.len() > 1 && !drops_silent_stores;
+            if is_long && current == extent.lines && !overwritten.overlaps(&range) {
+                continue;
+            }
+            for ((line, before), current) in extent.iter_lines().zip(current) {
+                let start = line.0 as usize * CACHE_LINE_BYTES;
+                let changed = comparer.changed(before, current);
+                if changed == 0 && drops_silent_stores {
+                    let entry = table.touch(start / PAGE_BYTES);
+                    let line = CacheLineMask::covering(start % PAGE_BYTES, CACHE_LINE_BYTES);
+                    entry.read.set(entry.read.get() & !line.0);
+                }
+                let mut sent = changed | overwritten.mask(start as u64);
+                if sent != 0 && table.read(start / PAGE_BYTES) >> (line.0 % 64) & 1 != 0 {
+                    sent = fill_gaps(sent);
+                }
+                for ones in set_bit_ranges(sent) {
+                    let next = start + ones.start..start + ones.end;
+                    pending = match pending {
+                        Some(extent) if can_merge(table, &extent, &next) => {
+                            Some(extent.start..next.end)
+                        }
+                        before => {
+                            before.into_iter().for_each(&mut push);
+                            Some(next)
+                        }
+                    };
+                }
+            }
+        }
+        pending.into_iter().for_each(&mut push);
+        builder.finish()
+    }
+
+    /// The pages in which the transaction opened or overwrote lines, ascending.
+    pub fn written_pages(&mut self) -> Vec<PageNumber> {
+        let extents = self.undo.sorted().flat_map(|extent| extent.split_by_page());
+        let mut pages: Vec<_> = extents
+            .map(|extent| PageNumber::containing(extent.range().start as u64))
+            .collect();
+        pages.dedup();
+        pages
+    }
+
+    /// Some of the [written pages](Self::written_pages), which ascend, as they were before the transaction.
+    ///
+    /// # Panics
+    /// If one of them is absent.
+    #[must_use]
+    pub fn before_images(&self, pages: &[PageNumber]) -> Vec<PageBytes> {
+        let current = pages.iter().map(|page| self.page_bytes(*page));
+        let mut before_images: Vec<PageBytes> = current
+            .map(|bytes| *bytes.expect("what was written is present"))
+            .collect();
+        for extent in self
+            .undo
+            .extents()
+            .flat_map(|extent| extent.split_by_page())
+        {
+            let start = extent.range().start;
+            if let Ok(at) = pages.binary_search(&PageNumber::containing(start as u64)) {
+                let bytes = extent.lines.as_flattened();
+                before_images[at][start % PAGE_BYTES..][..bytes.len()].copy_from_slice(bytes);
+            }
+        }
+        before_images
+    }
+
+    /// What the transaction changed, byte for byte, which it takes back: it goes on with what it has read.
+    pub fn take_writes(&mut self) -> WriteSet {
+        // Nothing is bridged in lines that were not read.
+        let reads = self.table.take_reads();
+        let writes = self.write_set();
+        self.restore_undo_log();
+        self.table.clear_touched();
+        for (page, lines) in reads {
+            self.table.touch(page.0 as usize).read.set(lines);
+        }
+        self.undo.clear();
+        self.blind_writes.clear();
+        writes
+    }
+
+    /// Puts the old lines back and ends the transaction. To apply changes of others beneath its
+    /// own, take the [`write_set`](Self::write_set) first and [`apply`](Self::apply) it at last.
+    pub fn rollback(&mut self) {
+        self.restore_undo_log();
+        self.finish();
+    }
+
+    fn restore_undo_log(&mut self) {
+        for extent in self.undo.extents() {
+            if mutant::triggers(Mutant::ForgetUndo) {
+                continue;
+            }
+            let (start, bytes) = (extent.range().start, extent.lines.as_flattened());
+            // SAFETY: `&mut self` excludes every reference into the heap; the undo lies outside.
+            unsafe { self.memory.store(start, bytes) };
+        }
+    }
+
+    /// Keeps the bytes as they are and ends the transaction.
+    pub fn finish(&mut self) {
+        self.table.clear_touched();
+        self.undo.clear();
+        self.blind_writes.clear();
+    }
+}
+
+/// The bytes of a line that are sent, with gaps of up to [`GAP_BYTES_MAX`] between them filled.
+fn fill_gaps(bytes: u64) -> u64 {
+    const { assert!(GAP_BYTES_MAX == 8) };
+    // Each byte and the eight behind it; then those that all eight behind them are among.
+    let mut wide = u128::from(bytes);
+    wide |= wide << 1;
+    wide |= wide << 2;
+    wide |= wide << 4;
+    wide |= wide << 1;
+    wide &= wide >> 1;
+    wide &= wide >> 2;
+    wide &= wide >> 4;
+    (wide & wide >> 1) as u64
+}
+
+/// Whether what lies between two ascending runs may be sent with them: little, in one page, and in
+/// lines that were read.
+fn can_merge(table: &PageTable, first: &Range<usize>, second: &Range<usize>) -> bool {
+    let page = first.start / PAGE_BYTES;
+    let gap = second.start - first.end;
+    if gap > GAP_BYTES_MAX || page != second.start / PAGE_BYTES {
+        return false;
+    }
+    gap == 0 || {
+        let lines = CacheLineMask::covering(first.end % PAGE_BYTES, gap).0;
+        table.read(page) & lines == lines
+    }
+}
+
+/// The runs of ones in a mask, ascending.
+pub(super) fn set_bit_ranges(mut mask: u64) -> impl Iterator<Item = Range<usize>> {
+    std::iter::from_fn(move || {
+        if mask == 0 {
+            return None;
+        }
+        let start = mask.trailing_zeros() as usize;
+        let end = start + (mask >> start).trailing_ones() as usize;
+        mask &= u64::MAX.checked_shl(end as u32).unwrap_or(0);
+        Some(start..end)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_short_gaps_are_filled() {
+        for (bytes, filled) in [
+            (0, 0),
+            (1, 1),
+            (1 << 63, 1 << 63),
+            (1 | 1 << 9, 0x3ff),
+            (1 | 1 << 10, 1 | 1 << 10),
+            (1 << 54 | 1 << 63, 0x3ff << 54),
+            (0x0707_0707_0707_0707, 0x07ff_ffff_ffff_ffff),
+        ] {
+            assert_eq!(fill_gaps(bytes), filled, "{bytes:#x}");
+        }
+    }
+}

@@ -1,0 +1,277 @@
+//! A barrier of workers whose processes have memory in common. Each brings some bytes, and finds what all have brought.
+//!
+//! ```text
+//!   brings its bytes ──► counts itself ── not the last ──► looks, then sleeps, until it has opened ──┐
+//!                              └── the last one ──► opens it ────────────────────────────────────────┴──► reads all
+//! ```
+//!
+//! There are two places for what a worker brings, which are used in turn: nobody comes to the barrier after next before all have read.
+//! After Hensgen, Finkel and Manber, "Two algorithms for barrier synchronization", International Journal of Parallel Programming 17(1), 1988.
+
+use std::num::NonZero;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering, fence};
+use std::thread::available_parallelism;
+use std::time::{Duration, Instant};
+
+use super::{BARRIER_OFFSET, HostMemory, futex_wait, futex_wake};
+
+/// Most workers that can meet so.
+const WORKERS_MAX: usize = 1024;
+const WORD: usize = size_of::<u64>();
+/// What one brings: a head and its bytes.
+const SLOT_WORDS: usize = 16;
+const PAYLOAD_BYTES_MAX: usize = (SLOT_WORDS - 1) * WORD;
+/// Three words for all, in a line of their own.
+const CONTROL_BYTES: usize = 64;
+pub(super) const BYTES: usize = CONTROL_BYTES + 2 * WORKERS_MAX * SLOT_WORDS * WORD;
+
+/// Between two looks at the clock.
+const SPINS_PER_CLOCK_CHECK: u32 = 200;
+/// To sleep and to be woken takes about so long: who looks for as long as that before loses no more than twice the time. It does not offer
+/// the processor to others, who might keep it for milliseconds.
+const SPIN_DURATION: Duration = Duration::from_micros(50);
+/// Who sleeps asks after so long whether it shall wait any longer.
+const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// One that comes to the barrier.
+#[derive(Debug, Clone, Copy)]
+pub struct Arrival<'b> {
+    /// Which of the workers,
+    pub worker: usize,
+    /// of whom there are so many.
+    pub count: usize,
+    /// What barrier it takes this for.
+    pub kind: u16,
+    /// This worker at least wants to meet in another way, behind this barrier.
+    pub needs_fallback: bool,
+    /// What it brings.
+    pub bytes: &'b [u8],
+}
+
+/// What came of it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BarrierResult {
+    /// What all have brought, by worker.
+    Gathered(Vec<u8>),
+    /// Somebody wants to meet in another way, or there is no room for what some bring.
+    Fallback,
+    /// They were not of one kind, or have brought different amounts.
+    Mismatch,
+    /// The caller did not want to wait any longer.
+    Canceled,
+}
+
+impl HostMemory {
+    /// Waits until so many workers have come, and asks now and then whether `is_canceled`. All of them call this with the same `count`, and
+    /// none twice.
+    pub fn barrier(
+        &self,
+        arrival: &Arrival<'_>,
+        is_canceled: impl FnMut() -> bool,
+    ) -> BarrierResult {
+        let Arrival { worker, count, .. } = *arrival;
+        if count > WORKERS_MAX || worker >= count {
+            return BarrierResult::Fallback;
+        }
+        let [arrived, generation, sleeping]: &[AtomicU32; 3] = self
+            .words(BARRIER_OFFSET, 3)
+            .try_into()
+            .expect("there are three");
+        let round = generation.load(Ordering::Acquire);
+        self.write_payload(round, arrival);
+        if arrived.fetch_add(1, Ordering::AcqRel) + 1 == count as u32 {
+            arrived.store(0, Ordering::Relaxed);
+            generation.store(round.wrapping_add(1), Ordering::Release);
+            fence(Ordering::SeqCst);
+            if sleeping.load(Ordering::Relaxed) > 0 {
+                futex_wake(generation, u32::MAX >> 1);
+            }
+        } else if !wait_for_change(
+            generation,
+            round,
+            sleeping,
+            spin_duration(count),
+            is_canceled,
+        ) {
+            return BarrierResult::Canceled;
+        }
+        self.gather(round, arrival)
+    }
+
+    /// The place of a worker.
+    fn slot(&self, round: u32, worker: usize) -> &[AtomicU64] {
+        let index = round as usize % 2 * WORKERS_MAX + worker;
+        let at = BARRIER_OFFSET + CONTROL_BYTES + index * SLOT_WORDS * WORD;
+        self.words(at, SLOT_WORDS)
+    }
+
+    fn write_payload(&self, round: u32, arrival: &Arrival<'_>) {
+        let slot = self.slot(round, arrival.worker);
+        slot[0].store(header(arrival), Ordering::Relaxed);
+        if arrival.bytes.len() <= PAYLOAD_BYTES_MAX {
+            for (word, bytes) in slot[1..].iter().zip(arrival.bytes.chunks(WORD)) {
+                let mut padded = [0; WORD];
+                padded[..bytes.len()].copy_from_slice(bytes);
+                word.store(u64::from_le_bytes(padded), Ordering::Relaxed);
+            }
+        }
+    }
+
+    fn gather(&self, round: u32, arrival: &Arrival<'_>) -> BarrierResult {
+        let own_header = header(arrival);
+        let headers =
+            || (0..arrival.count).map(|at| self.slot(round, at)[0].load(Ordering::Relaxed));
+        if headers().any(|header| header & FALLBACK_FLAG != 0) {
+            return BarrierResult::Fallback;
+        }
+        if headers().any(|header| header != own_header) {
+            return BarrierResult::Mismatch;
+        }
+        let length = arrival.bytes.len();
+        let mut all = Vec::with_capacity(length * arrival.count);
+        for worker in 0..arrival.count {
+            let words = self.slot(round, worker)[1..].iter();
+            for (word, at) in words.zip((0..length).step_by(WORD)) {
+                let bytes = word.load(Ordering::Relaxed).to_le_bytes();
+                all.extend_from_slice(&bytes[..WORD.min(length - at)]);
+            }
+        }
+        BarrierResult::Gathered(all)
+    }
+}
+
+const FALLBACK_FLAG: u64 = 1 << 63;
+
+/// What all have to agree on, and whether one does not want to meet here.
+fn header(arrival: &Arrival<'_>) -> u64 {
+    let length = arrival.bytes.len();
+    let needs_fallback = arrival.needs_fallback || length > PAYLOAD_BYTES_MAX;
+    match needs_fallback {
+        true => FALLBACK_FLAG,
+        false => (length as u64) << 16 | u64::from(arrival.kind),
+    }
+}
+
+/// For how long one of so many looks before it sleeps: not at all if others need its processor to come.
+fn spin_duration(count: usize) -> Duration {
+    static PROCESSORS: OnceLock<usize> = OnceLock::new();
+    let processors = PROCESSORS.get_or_init(|| available_parallelism().map_or(1, NonZero::get));
+    match count <= *processors {
+        true => SPIN_DURATION,
+        false => Duration::ZERO,
+    }
+}
+
+/// Waits until a word is another one; returns whether that was so before it `is_canceled`.
+fn wait_for_change(
+    word: &AtomicU32,
+    known: u32,
+    sleeping: &AtomicU32,
+    spin: Duration,
+    mut is_canceled: impl FnMut() -> bool,
+) -> bool {
+    let has_changed = || word.load(Ordering::Acquire) != known;
+    let start = Instant::now();
+    loop {
+        for _ in 0..SPINS_PER_CLOCK_CHECK {
+            if has_changed() {
+                return true;
+            }
+            std::hint::spin_loop();
+        }
+        if start.elapsed() >= spin {
+            break;
+        }
+    }
+    while !has_changed() {
+        sleeping.fetch_add(1, Ordering::SeqCst);
+        futex_wait(word, known, CANCEL_CHECK_INTERVAL);
+        sleeping.fetch_sub(1, Ordering::Relaxed);
+        if !has_changed() && is_canceled() {
+            return false;
+        }
+    }
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn barrier(memory: &HostMemory, worker: usize, kind: u16, bytes: &[u8]) -> BarrierResult {
+        let arrival = Arrival {
+            worker,
+            count: 3,
+            kind,
+            needs_fallback: false,
+            bytes,
+        };
+        memory.barrier(&arrival, || false)
+    }
+
+    #[test]
+    fn every_worker_receives_all_payloads() {
+        let memory = HostMemory::emulated(0).unwrap();
+        let rounds = if cfg!(miri) { 5 } else { 5_000 };
+        let work = |worker: usize| {
+            for round in 0..rounds {
+                let own = |worker: usize| [worker as u8; 9].map(|byte| byte + round as u8 % 100);
+                let all = [own(0), own(1), own(2)].concat();
+                assert_eq!(
+                    barrier(&memory, worker, 1, &own(worker)),
+                    BarrierResult::Gathered(all)
+                );
+            }
+        };
+        std::thread::scope(|scope| {
+            (0..3).for_each(|worker| drop(scope.spawn(move || work(worker))));
+        });
+    }
+
+    #[test]
+    fn mismatched_or_oversized_arrivals_are_detected() {
+        let memory = HostMemory::emulated(0).unwrap();
+        let run_barrier = |arrivals: [(u16, usize); 3]| {
+            std::thread::scope(|scope| {
+                let memory = &memory;
+                let workers = arrivals
+                    .into_iter()
+                    .enumerate()
+                    .map(|(worker, (kind, length))| {
+                        scope.spawn(move || barrier(memory, worker, kind, &vec![0; length]))
+                    });
+                let workers: Vec<_> = workers.collect();
+                workers
+                    .into_iter()
+                    .map(|worker| worker.join().unwrap())
+                    .collect::<Vec<_>>()
+            })
+        };
+        assert_eq!(
+            run_barrier([(1, 0), (1, 0), (2, 0)]),
+            [const { BarrierResult::Mismatch }; 3]
+        );
+        assert_eq!(
+            run_barrier([(1, 8), (1, 8), (1, 0)]),
+            [const { BarrierResult::Mismatch }; 3]
+        );
+        assert_eq!(
+            run_barrier([(1, 8), (1, 8), (1, 500)]),
+            [const { BarrierResult::Fallback }; 3]
+        );
+    }
+
+    #[test]
+    fn barrier_wait_can_be_canceled() {
+        let memory = HostMemory::emulated(0).unwrap();
+        let arrival = Arrival {
+            worker: 0,
+            count: 2,
+            kind: 0,
+            needs_fallback: false,
+            bytes: &[],
+        };
+        assert_eq!(memory.barrier(&arrival, || true), BarrierResult::Canceled);
+    }
+}

@@ -1,0 +1,148 @@
+//! Numbers that several workers load and store at once, and other stations as well, where the consistency model of
+//! their pages allows that. A load or store that finds its page closed begins anew when that is open, so each takes
+//! effect as a whole.
+
+#![allow(unsafe_code)]
+
+use std::fmt;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
+
+use zerocopy::{FromBytes, Immutable, IntoBytes};
+
+use crate::borrows::BorrowGuard;
+
+/// Numbers of 4 and 8 bytes.
+pub trait Number: FromBytes + IntoBytes + Immutable + Copy + sealed::Bits {}
+
+mod sealed {
+    /// As an atomic of the same size and alignment.
+    pub trait Bits: Sized {
+        type Atomic: Sync;
+        fn load(atomic: &Self::Atomic) -> Self;
+        fn swap(atomic: &Self::Atomic, value: Self) -> Self;
+        fn compare_exchange(atomic: &Self::Atomic, current: Self, new: Self) -> Result<Self, Self>;
+        fn fetch_add(atomic: &Self::Atomic, value: Self) -> Self;
+    }
+}
+
+macro_rules! number {
+    ($type:ty, $atomic:ty, $into:expr, $from:expr, $add:expr) => {
+        const _: () = assert!(align_of::<$type>() == align_of::<$atomic>());
+
+        impl Number for $type {}
+
+        impl sealed::Bits for $type {
+            type Atomic = $atomic;
+
+            #[inline]
+            fn load(atomic: &$atomic) -> Self {
+                $from(atomic.load(SeqCst))
+            }
+
+            #[inline]
+            fn swap(atomic: &$atomic, value: Self) -> Self {
+                $from(atomic.swap($into(value), SeqCst))
+            }
+
+            #[inline]
+            fn compare_exchange(atomic: &$atomic, current: Self, new: Self) -> Result<Self, Self> {
+                let found = atomic.compare_exchange($into(current), $into(new), SeqCst, SeqCst);
+                found.map($from).map_err($from)
+            }
+
+            #[inline]
+            fn fetch_add(atomic: &$atomic, value: Self) -> Self {
+                $add(atomic, value)
+            }
+        }
+    };
+}
+
+macro_rules! integer {
+    ($type:ty as $bits:ty, $atomic:ty) => {
+        number!(
+            $type,
+            $atomic,
+            |value: $type| value as $bits,
+            |bits: $bits| bits as $type,
+            |atomic: &$atomic, value: $type| atomic.fetch_add(value as $bits, SeqCst) as $type
+        );
+    };
+}
+
+macro_rules! float {
+    ($type:ty as $bits:ty, $atomic:ty) => {
+        number!(
+            $type,
+            $atomic,
+            <$type>::to_bits,
+            <$type>::from_bits,
+            |atomic: &$atomic, value: $type| {
+                let add = |bits| Some((<$type>::from_bits(bits) + value).to_bits());
+                let before = atomic.fetch_update(SeqCst, SeqCst, add);
+                <$type>::from_bits(before.unwrap_or_else(|bits| bits))
+            }
+        );
+    };
+}
+
+integer!(u32 as u32, AtomicU32);
+integer!(i32 as u32, AtomicU32);
+integer!(u64 as u64, AtomicU64);
+integer!(i64 as u64, AtomicU64);
+float!(f32 as u32, AtomicU32);
+float!(f64 as u64, AtomicU64);
+
+/// A number that others may load and store at the same time, lent until this is dropped. All that is done with
+/// such numbers has one order, which everybody sees.
+pub struct Cell<'a, T: Number> {
+    atomic: &'a T::Atomic,
+    guard: BorrowGuard<'a>,
+}
+
+impl<'a, T: Number> Cell<'a, T> {
+    /// The number at an address that was lent as a cell.
+    pub(super) fn new(address: *const T, guard: BorrowGuard<'a>) -> Self {
+        // SAFETY: the caller's loan says that the address is aligned and in the view, which lives as long as the
+        // loan, and that nobody of this station has a reference to its bytes but for cells of the same size.
+        let atomic = unsafe { &*address.cast::<T::Atomic>() };
+        Self { atomic, guard }
+    }
+
+    /// What it is now.
+    #[inline]
+    #[must_use]
+    pub fn load(&self) -> T {
+        T::load(self.atomic)
+    }
+
+    /// Makes it `value`.
+    #[inline]
+    pub fn store(&self, value: T) {
+        T::swap(self.atomic, value);
+    }
+
+    /// Makes it `value`; returns what it was.
+    #[inline]
+    pub fn swap(&self, value: T) -> T {
+        T::swap(self.atomic, value)
+    }
+
+    /// Makes it `new` if it is `current`, bit for bit; returns what it was, as an error if that was something else.
+    #[inline]
+    pub fn compare_exchange(&self, current: T, new: T) -> Result<T, T> {
+        T::compare_exchange(self.atomic, current, new)
+    }
+
+    /// Adds to it, integers modulo their size; returns what it was.
+    #[inline]
+    pub fn fetch_add(&self, value: T) -> T {
+        T::fetch_add(self.atomic, value)
+    }
+}
+
+impl<T: Number> fmt::Debug for Cell<'_, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Cell({})", self.guard.range)
+    }
+}

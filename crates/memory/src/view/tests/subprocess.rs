@@ -1,0 +1,187 @@
+//! What ends a process, or uses up what it has, each in a process of its own: this test program,
+//! run again for one test that is ignored otherwise.
+
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Command, Output, Stdio};
+
+use super::faults::{Station, stations};
+use super::*;
+
+const SCENARIO_VARIABLE: &str = "PLURIX_VIEW_SCENE";
+
+/// Plays `scenario` in a process of its own.
+fn run_scenario(scenario: &str) -> Output {
+    let program = std::env::current_exe().unwrap();
+    let mut command = Command::new(program);
+    command.args([
+        "--exact",
+        "view::tests::deaths::scenario_entry_point",
+        "--ignored",
+        "--nocapture",
+    ]);
+    command
+        .env(SCENARIO_VARIABLE, scenario)
+        .stdout(Stdio::null());
+    command.output().unwrap()
+}
+
+fn signal_of(scenario: &str) -> Option<i32> {
+    run_scenario(scenario).status.signal()
+}
+
+fn stderr_of(output: &Output) -> String {
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+#[test]
+#[ignore = "the tests below run it, in a process of its own"]
+fn scenario_entry_point() {
+    match std::env::var(SCENARIO_VARIABLE).as_deref() {
+        Ok("foreign segment") => with_view(|| read_byte(16)),
+        Ok("foreign bus") => with_view(read_past_end_of_file),
+        Ok("overflow") => with_view(|| assert!(recurse(1) > 0)),
+        Ok("nobody to ask") => {
+            let view = native_views(4096).remove(0);
+            view.handle().slice::<u8>(0, 1).unwrap().to_vec();
+        }
+        Ok("panic") => panic_in_the_callback(),
+        Ok("many views") => many_views(),
+        Ok("many mappings") => many_mappings(),
+        other => panic!("no scene {other:?}"),
+    }
+}
+
+/// Runs `f` once faults are caught, and shown to be.
+fn with_view(f: fn()) {
+    let stations = stations(1);
+    with_fault_stack(|| {
+        for station in &stations {
+            assert_eq!(station.handle().slice::<u8>(4096, 1).unwrap()[0], 1);
+        }
+        f();
+    })
+    .unwrap();
+}
+
+fn read_byte(address: usize) {
+    // SAFETY: there is nothing; this is to end the process.
+    unsafe { std::ptr::with_exposed_provenance::<u8>(address).read_volatile() };
+}
+
+fn read_past_end_of_file() {
+    let file = tempfile::tempfile().unwrap();
+    file.set_len(4096).unwrap();
+    let mapped = crate::MappedFile::new(file.try_clone().unwrap(), 4096).unwrap();
+    file.set_len(0).unwrap();
+    let mut byte = [0];
+    mapped.read(0, &mut byte);
+    std::hint::black_box(byte);
+}
+
+#[expect(unconditional_recursion, reason = "it is to overflow the stack")]
+fn recurse(depth: u64) -> u64 {
+    let frame = std::hint::black_box([depth; 100]);
+    recurse(frame[3] + 1) + frame[5]
+}
+
+struct PanickingHandler;
+
+impl FaultHandler for PanickingHandler {
+    fn fault(&self, _page: PageNumber, _required: Access) {
+        panic!("on purpose");
+    }
+}
+
+fn panic_in_the_callback() {
+    let mut view = native_views(4096).remove(0);
+    view.set_fault_handler(Arc::new(PanickingHandler)).unwrap();
+    let touch = || view.handle().slice::<u8>(0, 1).unwrap()[0];
+    with_fault_stack(touch).unwrap();
+}
+
+fn many_views() {
+    let new = || View::reserve(4096, None).unwrap();
+    let registered: Vec<_> = (0..64).map(|_| Station::new(new(), 1)).collect();
+    let result = new().set_fault_handler(Arc::new(PanickingHandler));
+    assert!(matches!(result, Err(Error::TooManyViews { max: 64 })));
+    drop(registered);
+    assert!(new().set_fault_handler(Arc::new(PanickingHandler)).is_ok());
+}
+
+/// Asks nobody: what is not open stays shut.
+struct UnreachableHandler;
+
+impl FaultHandler for UnreachableHandler {
+    fn fault(&self, page: PageNumber, _required: Access) {
+        panic!("{page} is open");
+    }
+}
+
+/// Every other page of 600 MiB is open, which would take more mappings than there may be.
+fn many_mappings() {
+    const PAGES: u32 = 150 << 10;
+    let mut view = View::reserve(bytes_in_pages(PAGES.into()), Some(Mechanism::Mprotect)).unwrap();
+    view.set_fault_handler(Arc::new(UnreachableHandler))
+        .unwrap();
+    for page in (0..PAGES).step_by(2).map(PageNumber) {
+        let access = if page.0 % 4 == 0 {
+            Access::Read
+        } else {
+            Access::Write
+        };
+        view.set_access(page.into(), access).unwrap();
+        assert_eq!(view.access(page), access);
+    }
+    let handle = view.handle();
+    let access_pages = || {
+        for page in (0..u64::from(PAGES)).step_by(2) {
+            let mut bytes = handle.slice_mut::<u8>(page * 4096, 1).unwrap();
+            match page % 4 {
+                0 => assert_eq!(bytes[0], 0),
+                _ => bytes[0] = 1,
+            }
+        }
+    };
+    with_fault_stack(access_pages).unwrap();
+    // There are some left for others.
+    let others: Result<Vec<_>, _> = (0..100).map(|_| View::reserve(4096, None)).collect();
+    assert_eq!(others.unwrap().len(), 100);
+}
+
+#[test]
+fn faults_outside_views_still_kill_process() {
+    assert_eq!(signal_of("foreign segment"), Some(libc::SIGSEGV));
+    assert_eq!(signal_of("foreign bus"), Some(libc::SIGBUS));
+}
+
+#[test]
+fn stack_overflow_is_still_reported() {
+    let output = run_scenario("overflow");
+    assert_eq!(output.status.signal(), Some(libc::SIGABRT));
+    assert!(stderr_of(&output).contains("overflowed its stack"));
+}
+
+#[test]
+fn fault_without_handler_kills_process() {
+    let signal = signal_of("nobody to ask");
+    assert!([Some(libc::SIGBUS), Some(libc::SIGSEGV)].contains(&signal));
+}
+
+#[test]
+fn panic_in_fault_handler_aborts_process() {
+    let output = run_scenario("panic");
+    assert_eq!(output.status.signal(), Some(libc::SIGABRT));
+    assert!(stderr_of(&output).contains("the handler of a page fault panicked"));
+}
+
+#[test]
+fn view_limit_is_enforced() {
+    let output = run_scenario("many views");
+    assert!(output.status.success(), "{}", stderr_of(&output));
+}
+
+#[test]
+fn mprotect_handles_fragmentation_beyond_vma_limit() {
+    let output = run_scenario("many mappings");
+    assert!(output.status.success(), "{}", stderr_of(&output));
+}

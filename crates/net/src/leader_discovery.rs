@@ -1,0 +1,216 @@
+//! Finds the leader among the page servers of a cluster. Every page server knows the others, so one
+//! reachable address is enough.
+//!
+//! ```text
+//!   known: a, b, c     a: no answer yet     b: "c leads"     c: accepted, and tried first next time
+//! ```
+//!
+//! A crashed host answers nothing, and a slow link may take long to answer. To handle both, attempts
+//! overlap: the next server is tried after a short delay while the earlier attempts continue, as in
+//! Happy Eyeballs (RFC 8305).
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use plurix_wire::ClusterId;
+
+use super::address::Address;
+use super::connection::Connection;
+use super::handshake::{Client, ClientKind, ConnectError, Connected, connect_to};
+
+/// Delay before the next page server is tried while an earlier attempt is still pending.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(25);
+
+type Outcome = (Address, Result<Connected, ConnectError>);
+
+/// What is known of a cluster's page servers. Clones share it.
+#[derive(Debug, Clone)]
+pub struct LeaderLocator(Arc<Mutex<KnownServers>>);
+
+#[derive(Debug)]
+struct KnownServers {
+    /// All of them; the first one led the last time.
+    servers: Vec<Address>,
+    /// The list that the route was created with.
+    seeds: Vec<Address>,
+}
+
+impl LeaderLocator {
+    /// One that begins with `address`.
+    #[must_use]
+    pub fn new(address: &Address) -> Self {
+        Self(Arc::new(Mutex::new(KnownServers {
+            servers: address.clone().into_vec(),
+            seeds: address.clone().into_vec(),
+        })))
+    }
+
+    fn known(&self) -> MutexGuard<'_, KnownServers> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// All page servers known; the first one led the last time.
+    #[must_use]
+    pub fn address(&self) -> Address {
+        match self.known().servers.as_slice() {
+            [one] => one.clone(),
+            several => Address::Any(several.to_vec()),
+        }
+    }
+
+    /// Whether there is more than one page server.
+    #[must_use]
+    pub fn is_replicated(&self) -> bool {
+        self.known().servers.len() > 1
+    }
+
+    /// Connects to the leader, or to any page server if the client only reads. Each attempt is
+    /// limited by the client's timeout.
+    ///
+    /// # Errors
+    /// [`ConnectError`]. If several servers were tried, the error of a live one is preferred.
+    pub fn connect(&self, client: &Client<'_>) -> Result<(Connection, ClusterId), ConnectError> {
+        let mut servers = VecDeque::from(self.known().servers.clone());
+        let mut caller = ClientKind::Station;
+        if client.read_only {
+            caller = ClientKind::Reader;
+            // The leader has the most work, so readers are spread evenly over the followers.
+            let follower_count = servers.len().saturating_sub(1).max(1);
+            let random = SystemTime::now().duration_since(UNIX_EPOCH);
+            let random = random.map_or(0, |random| random.subsec_nanos() as usize / 64);
+            let first = (1 + random % follower_count) % servers.len().max(1);
+            servers.rotate_left(first);
+        }
+        let (address, connected) = self.search(servers, client, caller)?;
+        if !client.read_only {
+            self.record_leader(address, connected.servers);
+        }
+        Ok((connected.connection, connected.cluster))
+    }
+
+    /// Tries `queue` and all servers that they name, until one accepts or each has failed once.
+    fn search(
+        &self,
+        mut queue: VecDeque<Address>,
+        client: &Client<'_>,
+        caller: ClientKind,
+    ) -> Result<(Address, Connected), ConnectError> {
+        let (sender, outcomes) = channel();
+        let mut seen: BTreeSet<Address> = queue.iter().cloned().collect();
+        let mut failed = BTreeSet::new();
+        // A follower may win an election while the attempt on the crashed leader is still pending.
+        let mut followers = VecDeque::new();
+        let mut failure = None;
+        let mut next_attempt = Instant::now();
+        while failed.len() < seen.len() {
+            if Instant::now() >= next_attempt {
+                next_attempt = Instant::now() + ATTEMPT_DELAY;
+                if let Some(address) = queue.pop_front().or_else(|| followers.pop_front()) {
+                    attempt(address, client, caller, seen.len() > 1, &sender);
+                }
+            }
+            let wait = next_attempt.saturating_duration_since(Instant::now());
+            let (address, error) = match outcomes.recv_timeout(wait) {
+                Ok((address, Ok(connected))) => return Ok((address, connected)),
+                Ok((address, Err(error))) => (address, error),
+                Err(_) => continue,
+            };
+            if let ConnectError::NotLeader {
+                leader, servers, ..
+            } = &error
+            {
+                let listed = leader.iter().chain(servers);
+                queue.extend(listed.filter(|it| seen.insert((*it).clone())).cloned());
+                if let Some(at) = queue.iter().position(|it| Some(it) == leader.as_ref()) {
+                    queue.swap(0, at);
+                }
+                followers.push_back(address.clone());
+                failure = Some(error);
+            } else {
+                failure.get_or_insert(error);
+            }
+            failed.insert(address);
+            if !queue.is_empty() {
+                next_attempt = Instant::now();
+            }
+        }
+        Err(failure.unwrap_or_else(|| ConnectError::TimedOut(self.address())))
+    }
+
+    /// Records that `address` leads, and which servers it named.
+    fn record_leader(&self, address: Address, mut servers: Vec<Address>) {
+        let mut known = self.known();
+        if !servers.is_empty() {
+            // While a cluster is being founded, the leader names only those that have joined so
+            // far. The others are still needed to find its successor.
+            if known.seeds.len() > 1 {
+                let unlisted = known.seeds.iter().filter(|it| !servers.contains(it));
+                servers.extend(unlisted.cloned().collect::<Vec<_>>());
+            }
+            known.servers = servers;
+        }
+        known.servers.retain(|other| *other != address);
+        known.servers.insert(0, address);
+    }
+}
+
+/// Connects to `address` and sends the outcome; in a new thread if other attempts may `overlap`.
+fn attempt(
+    address: Address,
+    client: &Client<'_>,
+    caller: ClientKind,
+    overlap: bool,
+    outcomes: &Sender<Outcome>,
+) {
+    if overlap {
+        let (address, outcomes) = (address.clone(), outcomes.clone());
+        let spawned = client.spawn(move |client| {
+            let outcome = connect_to(&address, client, caller);
+            // Another attempt may have succeeded in the meantime.
+            let _ = outcomes.send((address, outcome));
+        });
+        if spawned.is_ok() {
+            return;
+        }
+    }
+    let outcome = connect_to(&address, client, caller);
+    let _ = outcomes.send((address, outcome));
+}
+
+impl Client<'_> {
+    /// Runs `connect` with a copy of this client in a new, detached thread.
+    ///
+    /// # Errors
+    /// If the thread cannot be started.
+    pub fn spawn(&self, connect: impl FnOnce(&Client<'_>) + Send + 'static) -> std::io::Result<()> {
+        let credentials = self.credentials.clone();
+        let (cluster, timeout) = (self.cluster, self.timeout);
+        let (shares_memory, reads_only) = (self.shm_transport, self.read_only);
+        let thread = std::thread::Builder::new().name("plurix-connect".to_owned());
+        let spawned = thread.spawn(move || {
+            connect(&Client {
+                credentials: &credentials,
+                cluster,
+                shm_transport: shares_memory,
+                timeout,
+                read_only: reads_only,
+            });
+        });
+        spawned.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keeps_seed_servers_that_the_leader_does_not_list_yet() {
+        let route = LeaderLocator::new(&"a:1,b:1,c:1".parse().unwrap());
+        let founder: Address = "b:1".parse().unwrap();
+        route.record_leader(founder.clone(), vec![founder]);
+        assert_eq!(route.address().to_string(), "b:1,a:1,c:1");
+    }
+}

@@ -1,0 +1,179 @@
+//! Adding entries, and splitting nodes that are full.
+
+use super::node::{Branch, Node, Position};
+use super::path::{Descent, Path};
+use super::{HeapBTreeMap, LEVELS_MAX, WHAT};
+use crate::collections::OrderedKey;
+use crate::error::{OrCorrupt as _, Result, corrupt};
+use crate::plain::Plain;
+use crate::transaction::Transaction;
+
+impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
+    /// Makes `value` the value of `key`; returns the one before.
+    pub fn insert(
+        self,
+        tx: &mut Transaction<'_>,
+        key: K::Query<'_>,
+        value: V,
+    ) -> Result<Option<V>> {
+        let (path, position) = self.locate(tx, key)?;
+        match position {
+            Ok(position) => {
+                let leaf = path.leaf::<K, V>();
+                let at = leaf.value(leaf.header(tx, 0)?, position)?;
+                let old = std::mem::replace(tx.get_mut(at).or_corrupt(WHAT)?, value);
+                Ok(Some(old))
+            }
+            Err(position) => {
+                self.add(tx, &path, position, key, value)?;
+                Ok(None)
+            }
+        }
+    }
+
+    /// Makes `value` the value of `key` without reading the one before, so that of many who set the
+    /// same key at once none runs again; returns whether there was one.
+    pub fn set(self, tx: &mut Transaction<'_>, key: K::Query<'_>, value: V) -> Result<bool> {
+        let (path, position) = self.locate(tx, key)?;
+        match position {
+            Ok(position) => {
+                let leaf = path.leaf::<K, V>();
+                let at = leaf.value(leaf.header(tx, 0)?, position)?;
+                tx.set(at, value).or_corrupt(WHAT)?;
+                Ok(true)
+            }
+            Err(position) => {
+                self.add(tx, &path, position, key, value)?;
+                Ok(false)
+            }
+        }
+    }
+
+    /// The value of `key`, to be changed in place; `make` makes one if there is none.
+    ///
+    /// ```
+    /// # use plurix::collections::HeapBTreeMap;
+    /// # let mut cluster = plurix::Cluster::local(1)?;
+    /// # let station = &mut cluster.stations()[0];
+    /// let votes = station.transaction(|tx| {
+    ///     let votes = tx.named::<HeapBTreeMap<u32, u64>>("votes")?;
+    ///     for candidate in [3, 1, 3] {
+    ///         *votes.get_or_insert_with(tx, candidate, || 0)? += 1;
+    ///     }
+    ///     votes.get(tx, 3).map(|count| count.copied())
+    /// })?;
+    /// assert_eq!(votes, Some(2));
+    /// # Ok::<_, plurix::Error>(())
+    /// ```
+    pub fn get_or_insert_with<'t>(
+        self,
+        tx: &'t mut Transaction<'_>,
+        key: K::Query<'_>,
+        make: impl FnOnce() -> V,
+    ) -> Result<&'t mut V> {
+        let (path, position) = self.locate(tx, key)?;
+        if let Err(position) = position {
+            self.add(tx, &path, position, key, make())?;
+        }
+        self.get_mut(tx, key)?.or_corrupt(WHAT)
+    }
+
+    /// The way to the leaf of `key`, and where it is in it.
+    pub(super) fn locate(
+        self,
+        tx: &Transaction<'_>,
+        key: K::Query<'_>,
+    ) -> Result<(Path, Position)> {
+        let path = self.path(tx, Descent::ToKey(key))?;
+        let leaf = path.leaf::<K, V>();
+        let position = leaf.search(tx, leaf.header(tx, 0)?, key)?;
+        Ok((path, position))
+    }
+
+    /// Adds an entry that is not there, at `position` of the path's leaf; returns whether the leaf had
+    /// room, so that the path is still the way to it.
+    pub(super) fn add(
+        self,
+        tx: &mut Transaction<'_>,
+        path: &Path,
+        position: usize,
+        key: K::Query<'_>,
+        value: V,
+    ) -> Result<bool> {
+        let entry = (K::store(tx, key)?, value);
+        self.adjust_len(tx, 1)?;
+        let leaf = path.leaf::<K, V>();
+        let head = *leaf.header(tx, 0)?;
+        if head.count() < Node::<K, V>::SLOTS {
+            leaf.insert(tx, position, entry)?;
+            return Ok(true);
+        }
+        // Behind the last entry of all, more will follow: what is there stays together.
+        let at_end = position == head.count() && path.is_last::<K>(tx)?;
+        let from = if at_end { position } else { head.count() / 2 };
+        let mut moved = leaf.entries(tx, &head, from)?;
+        leaf.truncate(tx, from)?;
+        if position > from || at_end {
+            insert_moved(&mut moved, position - from, entry)?;
+        } else {
+            leaf.insert(tx, position, entry)?;
+        }
+        let right = Node::<K, V>::create(tx, 0, head.link, &moved)?;
+        leaf.header_mut(tx)?.link = right.offset;
+        let (separator, _) = moved.first().or_corrupt(WHAT)?;
+        self.add_child(tx, path, at_end, (*separator, right.offset))?;
+        Ok(false)
+    }
+
+    /// Adds a child behind the one that the path goes to, level by level as long as nodes are full.
+    fn add_child(
+        self,
+        tx: &mut Transaction<'_>,
+        path: &Path,
+        at_end: bool,
+        child: (K, u64),
+    ) -> Result<()> {
+        let mut added = child;
+        for level in 1..=path.root_level {
+            let node: Branch<K> = path.node(level);
+            let (head, position) = (*node.header(tx, level)?, path.child(level));
+            let count = head.count();
+            if count < Branch::<K>::SLOTS {
+                return node.insert(tx, position, added);
+            }
+            let middle = if at_end { count - 1 } else { count / 2 };
+            let (key, link) = node.entry(tx, &head, middle)?;
+            let mut moved = node.entries(tx, &head, middle + 1)?;
+            node.truncate(tx, middle)?;
+            if position > middle {
+                insert_moved(&mut moved, position - middle - 1, added)?;
+            } else {
+                node.insert(tx, position, added)?;
+            }
+            added = (key, Branch::<K>::create(tx, level, link, &moved)?.offset);
+        }
+        self.add_root(tx, path, added)
+    }
+
+    /// Puts a new root above the old one and the node that was split from it.
+    fn add_root(self, tx: &mut Transaction<'_>, path: &Path, child: (K, u64)) -> Result<()> {
+        let level = path.root_level + 1;
+        if usize::from(level) >= LEVELS_MAX {
+            return Err(corrupt(WHAT));
+        }
+        let (old_root, _) = self.root(tx)?;
+        let root = Branch::<K>::create(tx, level, old_root, &[child])?;
+        let anchor = tx.get_mut(self.root_info_ptr())?;
+        (anchor.root, anchor.level) = (root.offset, u64::from(level));
+        Ok(())
+    }
+}
+
+/// Puts an entry among those that are moved to a new node.
+fn insert_moved<E>(moved: &mut Vec<E>, position: usize, entry: E) -> Result<()> {
+    if position > moved.len() {
+        return Err(corrupt(WHAT));
+    }
+    moved.insert(position, entry);
+    Ok(())
+}

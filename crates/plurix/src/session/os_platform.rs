@@ -1,0 +1,125 @@
+//! The machine that a station really runs on: sockets, shared memory, a thread.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::LazyLock;
+use std::sync::mpsc::{Receiver, TryRecvError, channel};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use plurix_net::handshake::{Client, ConnectError};
+use plurix_net::{Address, LeaderLocator};
+use plurix_wire::ClusterId;
+
+use super::driver_lock;
+use super::options::{HANDSHAKE_TIMEOUT, Options};
+use crate::platform::{Link, Platform, Service};
+
+/// The real machine.
+#[derive(Debug)]
+pub(crate) struct OsPlatform {
+    route: LeaderLocator,
+    options: Options,
+    /// A connection to a second page server is being made.
+    follower_attempt: Option<Receiver<Box<dyn Link>>>,
+}
+
+impl OsPlatform {
+    pub(crate) fn new(route: LeaderLocator, options: Options) -> Self {
+        Self {
+            route,
+            options,
+            follower_attempt: None,
+        }
+    }
+
+    fn client(&self, cluster: Option<ClusterId>, read_only: bool) -> Client<'_> {
+        Client {
+            credentials: &self.options.credentials,
+            cluster,
+            shm_transport: self.options.shm_transport,
+            timeout: HANDSHAKE_TIMEOUT,
+            read_only,
+        }
+    }
+
+    /// Makes one attempt to connect in a new thread. The channel is closed if the attempt fails.
+    fn connect_in_background(
+        &self,
+        cluster: ClusterId,
+        read_only: bool,
+    ) -> Receiver<Box<dyn Link>> {
+        let route = self.route.clone();
+        let (sender, receiver) = channel();
+        let attempt = move |client: &Client<'_>| {
+            if let Ok((connection, _)) = route.connect(client) {
+                // The station may have ended in the meantime.
+                let _ = sender.send(Box::new(connection) as Box<dyn Link>);
+            }
+        };
+        // Without a thread the sender is dropped, which the caller sees as a failed attempt.
+        let _ = self.client(Some(cluster), read_only).spawn(attempt);
+        receiver
+    }
+}
+
+impl Platform for OsPlatform {
+    fn now(&self) -> Instant {
+        Instant::now()
+    }
+
+    fn connect(
+        &mut self,
+        cluster: Option<ClusterId>,
+    ) -> Result<(Box<dyn Link>, ClusterId), ConnectError> {
+        let client = self.client(cluster, self.options.snapshot);
+        let (connection, cluster) = self.route.connect(&client)?;
+        Ok((Box::new(connection), cluster))
+    }
+
+    fn process_id(&self) -> u64 {
+        static PROCESS_ID: LazyLock<u64> =
+            LazyLock::new(|| RandomState::new().hash_one(std::process::id()).max(1));
+        *PROCESS_ID
+    }
+
+    fn connect_follower(&mut self, cluster: ClusterId) -> Option<Box<dyn Link>> {
+        if !self.route.is_replicated() {
+            return None;
+        }
+        let Some(attempt) = &self.follower_attempt else {
+            self.follower_attempt = Some(self.connect_in_background(cluster, true));
+            return None;
+        };
+        match attempt.try_recv() {
+            Ok(connection) => {
+                self.follower_attempt = None;
+                Some(connection)
+            }
+            Err(TryRecvError::Empty) => None,
+            Err(TryRecvError::Disconnected) => {
+                self.follower_attempt = None;
+                None
+            }
+        }
+    }
+
+    fn find_leader(&mut self, cluster: ClusterId) -> Option<Receiver<Box<dyn Link>>> {
+        // A Unix socket cannot break silently, and a snapshot lasts only as long as its connection.
+        let may_help = !matches!(self.route.address(), Address::Unix(_)) && !self.options.snapshot;
+        may_help.then(|| self.connect_in_background(cluster, false))
+    }
+
+    fn sleep(&mut self, duration: Duration) {
+        std::thread::sleep(duration);
+    }
+
+    fn start_service(&mut self, service: Service) -> std::io::Result<Option<JoinHandle<()>>> {
+        std::thread::Builder::new()
+            .name("plurix-service".to_owned())
+            .spawn(move || {
+                let pause = || std::thread::park_timeout(service.period());
+                driver_lock::run_service(pause, || service.poll());
+            })
+            .map(Some)
+    }
+}

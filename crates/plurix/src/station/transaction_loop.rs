@@ -1,0 +1,386 @@
+//! Running a transaction to its end: begin, attempt, commit, back off, again.
+
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use plurix_protocol::station::Outcome;
+use plurix_wire::message::{COMMIT_BYTES_MAX, CommitRejection};
+use tracing::debug_span;
+use tracing::field::Empty;
+
+use super::fairness::Fairness;
+use super::waiting::WaitState;
+use super::{Station, WriteHook};
+use crate::error::{ErrorKind, Result};
+use crate::heap::INLINE_ZEROING_BYTES_MAX;
+use crate::transaction::{AttemptStart, CommitCallbacks, Guarantees, Retry, Transaction};
+
+/// The first back-off; doubled with each conflict in a row. About the time of one commit.
+const BACKOFF_MIN: Duration = Duration::from_micros(10);
+/// The longest back-off.
+const BACKOFF_MAX: Duration = Duration::from_millis(5);
+/// After so many times in a row that nothing could be zeroed beforehand, the transaction zeroes
+/// itself: the pages are free only in its own eyes. That another station took them each time is
+/// unlikely.
+const FAILED_ZEROINGS_MAX: u32 = 8;
+/// The pause between two attempts when the log is full.
+const LOG_FULL_PAUSE: Duration = Duration::from_millis(20);
+
+/// A transaction's closure, which keeps its value itself. So all that follows is compiled once, and not
+/// for each transaction of a program.
+type Body<'b> = dyn FnMut(&mut Transaction<'_>) -> Result<()> + 'b;
+
+/// How one attempt ended, unless by an error that is final.
+type Attempt = std::result::Result<(), Retry>;
+
+/// A closure has run; its transaction has not ended.
+pub(crate) struct Executed {
+    result: Result<()>,
+    poison: Option<Retry>,
+    on_commit: CommitCallbacks,
+    guarantees: Guarantees,
+}
+
+impl Executed {
+    /// What the commit leads to; nothing if the closure gave up. `None` if the transaction must run again,
+    /// or asks for what it cannot have with others in flight.
+    pub(crate) fn effects(self) -> Option<Option<CommitCallbacks>> {
+        if self.poison.is_some() || self.guarantees.is_durable {
+            return None;
+        }
+        match self.result {
+            Ok(()) => Some(Some(self.on_commit)),
+            Err(error) if matches!(error.kind(), ErrorKind::Restart) => None,
+            Err(_) => Some(None),
+        }
+    }
+}
+
+/// What has gone wrong with the attempts so far.
+#[derive(Debug, Default)]
+pub(crate) struct RetryState {
+    conflicts: u32,
+    expired_snapshots: u32,
+    failed_zeroings: u32,
+    log_full_since: Option<Instant>,
+    pub(super) fairness: Fairness,
+    pub(super) waits: WaitState,
+    /// What the program has asked for in an attempt holds for those that follow.
+    guarantees: Guarantees,
+}
+
+impl Station {
+    /// Runs `body` as a transaction: it sees one snapshot of the heap, and what it changes is there
+    /// for everybody, at once, when this call returns; or it has not happened. `body` runs again
+    /// whenever others were faster, so it must have no effects of its own.
+    ///
+    /// A body that changes nothing is a read at one snapshot and sends nothing; the snapshot is
+    /// never older than this station's own commits.
+    ///
+    /// ```
+    /// # let mut cluster = plurix::Cluster::local(1)?;
+    /// # let station = &mut cluster.stations()[0];
+    /// let counter = station.transaction(|tx| tx.alloc(0u64))?;
+    /// let now = station.transaction(|tx| {
+    ///     let counter = tx.get_mut(counter)?;
+    ///     *counter += 1;
+    ///     Ok(*counter)
+    /// })?;
+    /// assert_eq!(now, 1);
+    /// # Ok::<_, plurix::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// What `body` returns; [`ErrorKind::OutcomeUnknown`], [`ErrorKind::TooLarge`],
+    /// [`ErrorKind::LogFull`], [`ErrorKind::SnapshotTooOld`], [`ErrorKind::TimedOut`],
+    /// [`ErrorKind::TooLong`]; or why the station can no longer be a
+    /// member.
+    pub fn transaction<R>(
+        &mut self,
+        mut body: impl FnMut(&mut Transaction<'_>) -> Result<R>,
+    ) -> Result<R> {
+        self.drain_pipeline()?;
+        self.run(&mut body)
+    }
+
+    /// Runs `body` to its end, with nothing in flight.
+    pub(crate) fn run<R>(
+        &mut self,
+        body: &mut dyn FnMut(&mut Transaction<'_>) -> Result<R>,
+    ) -> Result<R> {
+        let mut retry_state = RetryState::default();
+        loop {
+            let mut value = None;
+            let mut body = |tx: &mut Transaction<'_>| {
+                value = Some(body(tx)?);
+                Ok(())
+            };
+            match self.attempt_fairly(&mut body, &mut retry_state)? {
+                Ok(()) => return Ok(value.expect("the closure returned it")),
+                Err(reason) => {
+                    // It may hold a lock that others need, who are now waited for.
+                    drop(value);
+                    self.prepare_retry(&mut retry_state, reason)?;
+                }
+            }
+        }
+    }
+
+    /// An attempt, before which the station may have to wait for its turn.
+    fn attempt_fairly(
+        &mut self,
+        body: &mut Body<'_>,
+        retry_state: &mut RetryState,
+    ) -> Result<Attempt> {
+        self.before_attempt(&mut retry_state.fairness)?;
+        let attempt = self.attempt(body, retry_state);
+        let is_conflict = matches!(attempt, Ok(Err(Retry::Conflict)));
+        self.after_attempt(&mut retry_state.fairness, is_conflict)?;
+        attempt
+    }
+
+    /// Waits until another attempt makes sense.
+    fn prepare_retry(&mut self, retry_state: &mut RetryState, reason: Retry) -> Result<()> {
+        if let Retry::WaitForChange(timeout) = reason {
+            return self.wait_until_changed(&mut retry_state.waits, timeout);
+        }
+        self.pause_before_retry(retry_state, reason)?;
+        self.statistics.restarts += 1;
+        Ok(())
+    }
+
+    /// One attempt. An error is final; everything else leaves the station between transactions.
+    fn attempt(&mut self, body: &mut Body<'_>, retry_state: &mut RetryState) -> Result<Attempt> {
+        let start = self.begin()?;
+        let span = debug_span!(
+            target: "plurix::transaction",
+            "attempt",
+            snapshot = start.snapshot.0,
+            outcome = Empty,
+            commit = Empty
+        );
+        let commits = self.statistics.commits;
+        let attempt = span.in_scope(|| self.execute_and_commit(start, body, retry_state));
+        if !span.is_disabled() {
+            let outcome = attempt.as_ref().map_or("error", |attempt| match attempt {
+                Ok(()) => "done",
+                Err(reason) => reason.name(),
+            });
+            span.record("outcome", outcome);
+            if self.statistics.commits > commits {
+                span.record("commit", self.statistics.last_commit.0);
+            }
+        }
+        attempt
+    }
+
+    /// [`attempt`](Self::attempt), from the closure on.
+    fn execute_and_commit(
+        &mut self,
+        start: AttemptStart,
+        body: &mut Body<'_>,
+        retry_state: &mut RetryState,
+    ) -> Result<Attempt> {
+        let executed = self.execute(start, body, retry_state, false);
+        retry_state.guarantees.is_latest = executed.guarantees.is_latest;
+        let failed = match (executed.poison, executed.result) {
+            (None, Ok(())) => return self.commit(executed.on_commit, executed.guarantees),
+            (Some(Retry::WaitForChange(timeout)), _) => {
+                self.abort_and_watch(timeout)?;
+                return Ok(Err(Retry::WaitForChange(timeout)));
+            }
+            (Some(reason), _) => Ok(Err(reason)),
+            (None, Err(error)) if matches!(error.kind(), ErrorKind::Restart) => {
+                Ok(Err(Retry::Conflict))
+            }
+            (None, Err(error)) => Err(error),
+        };
+        self.shared.driver().machine.abort(&mut self.pages);
+        failed
+    }
+
+    /// Runs the closure, once. The transaction goes on.
+    pub(crate) fn execute(
+        &mut self,
+        start: AttemptStart,
+        body: &mut Body<'_>,
+        retry_state: &RetryState,
+        is_pipelined: bool,
+    ) -> Executed {
+        let mut rollback = Rollback(Some(self));
+        let station = rollback.station();
+        let mut tx = Transaction {
+            pages: &mut station.pages,
+            shared: &station.shared,
+            poison: Cell::new(None),
+            misses: Cell::new(0),
+            on_commit: Vec::new(),
+            start,
+            zeroing_budget: match retry_state.failed_zeroings {
+                FAILED_ZEROINGS_MAX.. => u64::MAX,
+                _ => INLINE_ZEROING_BYTES_MAX,
+            },
+            has_timed_out: retry_state.waits.timed_out,
+            guarantees: retry_state.guarantees,
+            is_pipelined,
+        };
+        let result = body(&mut tx);
+        let (poison, misses) = (tx.poison.get(), tx.misses.get());
+        let on_commit = std::mem::take(&mut tx.on_commit);
+        let guarantees = tx.guarantees;
+        drop(tx);
+        rollback.disarm().statistics.misses += misses;
+        Executed {
+            result,
+            poison,
+            on_commit,
+            guarantees,
+        }
+    }
+
+    /// Brings memory to the newest snapshot and begins.
+    fn begin(&mut self) -> Result<AttemptStart> {
+        let mut driver = self.shared.driver();
+        driver.check_usable()?;
+        driver.poll_if_stale()?;
+        driver.metrics.record_attempt(self.statistics.restarts);
+        AttemptStart::begin(&mut driver, &mut self.pages)
+    }
+
+    fn commit(&mut self, on_commit: CommitCallbacks, guarantees: Guarantees) -> Result<Attempt> {
+        let changed = self.pages.has_writes();
+        let writes = if changed {
+            self.pages.write_set()
+        } else {
+            Default::default()
+        };
+        if let Some(WriteHook(hook)) = &mut self.write_hook {
+            hook(&writes);
+        }
+        let (bytes, limit) = (writes.as_bytes().len(), COMMIT_BYTES_MAX);
+        if bytes > limit {
+            self.shared.driver().machine.abort(&mut self.pages);
+            return Err(ErrorKind::TooLarge { bytes, limit }.into());
+        }
+        if bytes == 0 {
+            self.end_read();
+        } else {
+            let mut driver = self.shared.driver();
+            driver.machine.commit(self.pages.read_set(), writes);
+            if let Err(error) = driver.wait(None, |machine| machine.has_commit_result()) {
+                // The station cannot go on; whether this commit happened, nobody here can say.
+                driver.abandon(&mut self.pages);
+                return Err(error);
+            }
+            let outcome = driver.machine.finish_commit(&mut self.pages);
+            let committed = matches!(outcome, Outcome::Committed(_));
+            driver.metrics.record_commit(committed);
+            drop(driver);
+            match outcome {
+                Outcome::Committed(number) => {
+                    self.statistics.commits += 1;
+                    self.statistics.last_commit = number;
+                    self.statistics.bytes += bytes as u64;
+                }
+                Outcome::Rejected(
+                    CommitRejection::Conflict(_) | CommitRejection::PredecessorRejected,
+                ) => {
+                    return Ok(Err(Retry::Conflict));
+                }
+                Outcome::Rejected(CommitRejection::LogFull) => return Ok(Err(Retry::LogFull)),
+                Outcome::SessionLost => return Ok(Err(Retry::SessionLost)),
+                Outcome::Unknown => return Err(ErrorKind::OutcomeUnknown.into()),
+            }
+        }
+        if guarantees.is_durable {
+            self.wait_durable(self.snapshot(), None)?;
+        }
+        on_commit.into_iter().for_each(|effect| effect());
+        Ok(Ok(()))
+    }
+
+    /// Ends a transaction that has changed nothing.
+    pub(super) fn end_read(&mut self) {
+        let mut driver = self.shared.driver();
+        driver.machine.abort(&mut self.pages);
+        driver.metrics.record_read();
+        self.statistics.reads += 1;
+    }
+
+    /// Waits as long as the failed attempt makes sensible, or does what it lacked.
+    fn pause_before_retry(&mut self, retry_state: &mut RetryState, reason: Retry) -> Result<()> {
+        let pause = match reason {
+            Retry::Conflict if self.needs_token(&retry_state.fairness) => Duration::ZERO,
+            Retry::Conflict => {
+                retry_state.conflicts += 1;
+                // The first repetition has the newest snapshot and mostly succeeds.
+                let doublings = retry_state.conflicts.saturating_sub(2).min(16);
+                let max = (BACKOFF_MIN * (1 << doublings)).min(BACKOFF_MAX);
+                if retry_state.conflicts == 1 {
+                    Duration::ZERO
+                } else {
+                    self.random_below(max)
+                }
+            }
+            Retry::LogFull => {
+                let driver = self.shared.driver();
+                let now = driver.platform.now();
+                let since = *retry_state.log_full_since.get_or_insert(now);
+                if now - since > driver.options().log_full_timeout {
+                    return Err(ErrorKind::LogFull.into());
+                }
+                LOG_FULL_PAUSE
+            }
+            Retry::SnapshotTooOld => {
+                retry_state.expired_snapshots += 1;
+                let tries = retry_state.expired_snapshots;
+                if tries >= self.shared.driver().options().snapshot_tries {
+                    return Err(ErrorKind::SnapshotTooOld { tries }.into());
+                }
+                Duration::ZERO
+            }
+            Retry::NeedsZeroing(dirty) => {
+                retry_state.failed_zeroings = match self.zero_free_pages(dirty)? {
+                    true => 0,
+                    false => retry_state.failed_zeroings + 1,
+                };
+                Duration::ZERO
+            }
+            Retry::SessionLost | Retry::Stale | Retry::WaitForChange(_) => Duration::ZERO,
+        };
+        if pause > Duration::ZERO {
+            self.shared.driver().wait(Some(pause), |_| false)?;
+        }
+        Ok(())
+    }
+
+    /// A random span up to `max` (xorshift64*, Vigna 2016); spreads stations that collided.
+    fn random_below(&mut self, max: Duration) -> Duration {
+        self.random_state ^= self.random_state >> 12;
+        self.random_state ^= self.random_state << 25;
+        self.random_state ^= self.random_state >> 27;
+        let random = self.random_state.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 32;
+        Duration::from_nanos((max.as_nanos() as u64 * random) >> 32)
+    }
+}
+
+/// Rolls the transaction back if the program's closure panics.
+struct Rollback<'s>(Option<&'s mut Station>);
+
+impl<'s> Rollback<'s> {
+    fn station(&mut self) -> &mut Station {
+        self.0.as_mut().expect("armed until it is disarmed")
+    }
+
+    fn disarm(mut self) -> &'s mut Station {
+        self.0.take().expect("armed until it is disarmed")
+    }
+}
+
+impl Drop for Rollback<'_> {
+    fn drop(&mut self) {
+        if let Some(station) = &mut self.0 {
+            station.shared.driver().machine.abort(&mut station.pages);
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Handles of spawned activities, and their results.
+
+use std::fmt;
+use std::marker::PhantomData;
+
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
+
+use crate::error::{ErrorKind, OrCorrupt as _, Result, corrupt};
+use crate::plain::{Layout, Plain};
+use crate::ptr::Ptr;
+use crate::transaction::Transaction;
+
+/// The name for what is damaged.
+const WHAT: &str = "result of an activity";
+/// The state of a result cell: a word, padded so that any value may follow it.
+const STATE_BYTES: u64 = 16;
+const PENDING: u64 = 0;
+const COMPLETED: u64 = 1;
+const FAILED: u64 = 2;
+
+/// Where the result of an activity will be. Plain data: it can be kept in the heap.
+#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(transparent)]
+pub struct TaskHandle<O: Plain>(u64, PhantomData<fn() -> O>);
+
+impl<O: Plain> TaskHandle<O> {
+    pub(super) fn at(offset: u64) -> Self {
+        Self(offset, PhantomData)
+    }
+
+    pub(super) fn offset(self) -> u64 {
+        self.0
+    }
+}
+
+/// Makes the cell for a result.
+pub(super) fn alloc_result_cell<O: Plain>(tx: &mut Transaction<'_>) -> Result<TaskHandle<O>> {
+    let words = (STATE_BYTES as usize + size_of::<O>()).div_ceil(size_of::<u64>());
+    Ok(TaskHandle::at(tx.alloc_slice::<u64>(words)?.offset()))
+}
+
+/// Puts the result into its cell.
+pub(super) fn complete<O: Plain>(
+    tx: &mut Transaction<'_>,
+    cell: TaskHandle<O>,
+    value: O,
+) -> Result<()> {
+    tx.set(Ptr::at(cell.0), COMPLETED)?;
+    tx.set(Ptr::at(cell.0 + STATE_BYTES), value)
+}
+
+/// Notes that there will be no result.
+pub(super) fn fail(tx: &mut Transaction<'_>, cell: u64) -> Result<()> {
+    tx.set(Ptr::at(cell), FAILED)
+}
+
+impl Transaction<'_> {
+    /// The result of an activity; `None` while it is not finished.
+    ///
+    /// # Errors
+    /// [`ErrorKind::TaskFailed`] if there will be none, and as [`get`](Self::get).
+    pub fn result<O: Plain>(&self, spawned: TaskHandle<O>) -> Result<Option<O>> {
+        match *self.get(Ptr::<u64>::at(spawned.0))? {
+            PENDING => Ok(None),
+            COMPLETED => {
+                // By bytes, so that a result without any is one too.
+                let bytes = Ptr::<[u8]>::slice_at(spawned.0 + STATE_BYTES, size_of::<O>() as u64);
+                let value = O::read_from_bytes(self.get(bytes)?).ok();
+                value.or_corrupt(WHAT).map(Some)
+            }
+            FAILED => Err(ErrorKind::TaskFailed {
+                name: String::new(),
+                reason: "see wait_all for the reason".to_owned(),
+            }
+            .into()),
+            _ => Err(corrupt(WHAT)),
+        }
+    }
+
+    /// Takes the result of a finished activity and frees its place; `None` while it is not
+    /// finished.
+    pub fn take_result<O: Plain>(&mut self, spawned: TaskHandle<O>) -> Result<Option<O>> {
+        let result = self.result(spawned)?;
+        if result.is_some() {
+            let words = (STATE_BYTES as usize + size_of::<O>()).div_ceil(size_of::<u64>());
+            self.free(Ptr::<[u64]>::slice_at(spawned.0, words as u64))?;
+        }
+        Ok(result)
+    }
+}
+
+impl<O: Plain> fmt::Debug for TaskHandle<O> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Spawned({:#x})", self.0)
+    }
+}
+
+impl<O: Plain> Plain for TaskHandle<O> {
+    const LAYOUT: Layout = Layout::of_primitive("Spawned", 8);
+}

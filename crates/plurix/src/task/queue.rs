@@ -1,0 +1,371 @@
+//! The queue of activities in the heap: stripes of linked lists.
+//!
+//! ```text
+//!  stripe (512 bytes):
+//!   line 0: pending   head, tail, count     spawners append, claimers take from the head
+//!   line 1: claimed   head, count           by whom is in each node
+//!   line 2: finished  completed, failed, first failure
+//! ```
+
+use plurix_wire::Incarnation;
+
+use super::{NAME_BYTES_MAX, Task, TaskCounts, fingerprint, handle};
+use crate::error::{ErrorKind, Result};
+use crate::heap::layout::{STRIPE_BYTES, STRIPES, TASKS};
+use crate::plain;
+use crate::ptr::Ptr;
+use crate::station::Claim;
+use crate::transaction::Transaction;
+
+/// Bytes kept of the reason of a failure.
+const REASON_BYTES: usize = 160;
+const CACHE_LINE: u64 = 64;
+/// Stripes are a power of two, so that what lies above them in a number does not name another one.
+pub(super) const SINCE_SHIFT: u32 = 16;
+
+const _: () = assert!(STRIPES.is_power_of_two() && STRIPES <= 1 << SINCE_SHIFT);
+
+#[plain]
+pub(super) struct Pending {
+    pub(super) head: Ptr<Node>,
+    tail: Ptr<Node>,
+    count: u64,
+}
+
+#[plain]
+pub(super) struct Claimed {
+    pub(super) head: Ptr<Node>,
+    count: u64,
+}
+
+#[plain]
+pub(super) struct Finished {
+    completed: u64,
+    failed: u64,
+    /// The failures, newest first.
+    pub(super) failure: Ptr<Failure>,
+}
+
+/// Why an activity failed.
+#[plain]
+pub(super) struct Failure {
+    pub(super) next: Ptr<Failure>,
+    pub(super) name: [u8; NAME_BYTES_MAX],
+    pub(super) reason: [u8; REASON_BYTES],
+}
+
+/// One activity.
+#[plain]
+pub(super) struct Node {
+    pub(super) next: Ptr<Node>,
+    previous: Ptr<Node>,
+    /// Who runs it; zero while it is pending.
+    pub(super) incarnation: u64,
+    /// In whose stripe it is claimed, and from bit [`SINCE_SHIFT`] on at which commit it was.
+    pub(super) stripe: u64,
+    pub(super) claims: u32,
+    /// Stations that died while they ran it, since one last gave it back.
+    station_failures: u16,
+    /// When it is given up; zero for never.
+    station_failures_max: u16,
+    pub(super) fingerprint: u64,
+    pub(super) argument: Ptr<[u8]>,
+    pub(super) result: u64,
+    pub(super) name: [u8; NAME_BYTES_MAX],
+}
+
+fn stripe(index: usize) -> u64 {
+    TASKS + (index % STRIPES) as u64 * STRIPE_BYTES
+}
+
+pub(super) fn pending(index: usize) -> Ptr<Pending> {
+    Ptr::at(stripe(index))
+}
+
+pub(super) fn claimed(index: usize) -> Ptr<Claimed> {
+    Ptr::at(stripe(index) + CACHE_LINE)
+}
+
+pub(super) fn finished(index: usize) -> Ptr<Finished> {
+    Ptr::at(stripe(index) + 2 * CACHE_LINE)
+}
+
+/// Text in a fixed number of bytes, padded with zeros.
+fn pack_text<const N: usize>(text: &str) -> [u8; N] {
+    let mut bytes = [0; N];
+    let length = text.floor_char_boundary(N);
+    bytes[..length].copy_from_slice(&text.as_bytes()[..length]);
+    bytes
+}
+
+/// The text that [`pack_text`] packed.
+pub(super) fn unpack_text(bytes: &[u8]) -> String {
+    let text = bytes.split(|byte| *byte == 0).next();
+    String::from_utf8_lossy(text.unwrap_or_default()).into_owned()
+}
+
+impl Transaction<'_> {
+    /// Makes an activity pending once this transaction commits.
+    pub fn spawn<A: Task>(
+        &mut self,
+        argument: A::Argument,
+    ) -> Result<super::TaskHandle<A::Output>> {
+        const {
+            assert!(
+                !A::NAME.is_empty() && A::NAME.len() <= NAME_BYTES_MAX,
+                "name of an activity"
+            );
+        }
+        let result = handle::alloc_result_cell::<A::Output>(self)?;
+        let argument = self.alloc_slice_from(zerocopy::IntoBytes::as_bytes(&argument))?;
+        let node = self.alloc(Node {
+            next: Ptr::null(),
+            previous: Ptr::null(),
+            incarnation: 0,
+            stripe: 0,
+            claims: 0,
+            station_failures: 0,
+            station_failures_max: A::STATION_FAILURES_MAX,
+            fingerprint: fingerprint::<A>(),
+            argument,
+            result: result.offset(),
+            name: pack_text(A::NAME),
+        })?;
+        append(self, stripe_for(node), node)?;
+        Ok(result)
+    }
+}
+
+/// Puts a node at the end of a stripe's pending list.
+fn append(tx: &mut Transaction<'_>, index: usize, node: Ptr<Node>) -> Result<()> {
+    let list = tx.get_mut(pending(index))?;
+    let last = std::mem::replace(&mut list.tail, node);
+    list.count += 1;
+    if last.is_null() {
+        list.head = node;
+    } else {
+        tx.get_mut(last)?.next = node;
+    }
+    Ok(())
+}
+
+/// A stripe for a new activity. One station may spawn all that the others run, so its own stripe
+/// would be everybody's.
+fn stripe_for(node: Ptr<Node>) -> usize {
+    (node.offset() / CACHE_LINE) as usize % STRIPES
+}
+
+/// The stripes in the order in which station `own` looks for work: neighbours begin far apart, so
+/// that they meet late.
+fn search_order(own: usize) -> impl Iterator<Item = usize> {
+    const STRIDE: usize = 23;
+    (0..STRIPES).map(move |step| (own * STRIDE + step) % STRIPES)
+}
+
+/// Where there is something to claim, by a look that changes nothing.
+pub(super) enum SearchResult {
+    /// This stripe has pending activities.
+    Pending(usize),
+    /// This stripe has an activity that is claimed by an incarnation that is dead.
+    Orphan(usize),
+    /// There is nothing to claim now; so many activities are being run.
+    Nothing { claimed: u64 },
+}
+
+pub(super) fn find_work(tx: &Transaction<'_>) -> Result<SearchResult> {
+    let mut running = 0;
+    for index in search_order(tx.start.arena) {
+        if !tx.get(pending(index))?.head.is_null() {
+            return Ok(SearchResult::Pending(index));
+        }
+        running += tx.get(claimed(index))?.count;
+    }
+    for index in search_order(tx.start.arena) {
+        if find_orphan(tx, index)?.is_some() {
+            return Ok(SearchResult::Orphan(index));
+        }
+    }
+    Ok(SearchResult::Nothing { claimed: running })
+}
+
+/// The first activity on a stripe's claimed list whose claimer is dead.
+fn find_orphan(tx: &Transaction<'_>, index: usize) -> Result<Option<Ptr<Node>>> {
+    let list = *tx.get(claimed(index))?;
+    let mut node = list.head;
+    for _ in 0..list.count {
+        let found = *tx.get(node)?;
+        if !tx.is_alive(Incarnation(found.incarnation)) {
+            return Ok(Some(node));
+        }
+        node = found.next;
+    }
+    Ok(None)
+}
+
+/// Takes the first pending activity of a stripe, if there still is one.
+pub(super) fn claim(tx: &mut Transaction<'_>, index: usize) -> Result<Option<(Claim, Node)>> {
+    let head = tx.get(pending(index))?.head;
+    if head.is_null() {
+        return Ok(None);
+    }
+    let next = tx.get(head)?.next;
+    let list = tx.get_mut(pending(index))?;
+    list.head = next;
+    list.count = list.count.saturating_sub(1);
+    if next.is_null() {
+        list.tail = Ptr::null();
+    }
+    let (own, incarnation) = (tx.start.arena % STRIPES, tx.incarnation());
+    let since = tx.snapshot().0 << SINCE_SHIFT;
+    let list = tx.get_mut(claimed(own))?;
+    let next = std::mem::replace(&mut list.head, head);
+    list.count += 1;
+    if !next.is_null() {
+        tx.get_mut(next)?.previous = head;
+    }
+    let node = tx.get_mut(head)?;
+    (node.next, node.previous) = (next, Ptr::null());
+    (node.incarnation, node.stripe) = (incarnation.0, own as u64 | since);
+    node.claims = node.claims.saturating_add(1);
+    let claim = Claim {
+        node: head.offset(),
+        incarnation,
+    };
+    Ok(Some((claim, *node)))
+}
+
+/// Removes a node from the claimed list that it is on.
+fn unlink(tx: &mut Transaction<'_>, node: Ptr<Node>) -> Result<Node> {
+    let found = *tx.get(node)?;
+    let list = claimed(found.stripe as usize);
+    if found.previous.is_null() {
+        tx.get_mut(list)?.head = found.next;
+    } else {
+        tx.get_mut(found.previous)?.next = found.next;
+    }
+    if !found.next.is_null() {
+        tx.get_mut(found.next)?.previous = found.previous;
+    }
+    let list = tx.get_mut(list)?;
+    list.count = list.count.saturating_sub(1);
+    Ok(found)
+}
+
+/// Makes an activity of a stripe whose claimer is dead pending again, or gives it up if too many died
+/// of it. It is looked for anew: one that an earlier transaction has found may since have been freed
+/// by others, completed, and its memory be something else.
+pub(super) fn recover_orphan(tx: &mut Transaction<'_>, index: usize) -> Result<()> {
+    let Some(node) = find_orphan(tx, index)? else {
+        return Ok(());
+    };
+    let found = tx.get_mut(node)?;
+    found.station_failures = found.station_failures.saturating_add(1);
+    if found.station_failures_max > 0 && found.station_failures >= found.station_failures_max {
+        let reason = format!("{} stations died while they ran it", found.station_failures);
+        return mark_failed(tx, node, &reason);
+    }
+    requeue(tx, node)
+}
+
+/// Makes an activity that this station has claimed pending again.
+pub(super) fn release(tx: &mut Transaction<'_>, claim: Claim) -> Result<()> {
+    if holds_claim(tx, claim)? {
+        let node = node_of(claim);
+        tx.get_mut(node)?.station_failures = 0;
+        requeue(tx, node)
+    } else {
+        Ok(())
+    }
+}
+
+fn requeue(tx: &mut Transaction<'_>, node: Ptr<Node>) -> Result<()> {
+    unlink(tx, node)?;
+    let found = tx.get_mut(node)?;
+    (found.next, found.previous, found.incarnation) = (Ptr::null(), Ptr::null(), 0);
+    append(tx, tx.start.arena, node)
+}
+
+/// The activity that was claimed.
+pub(super) fn node_of(claim: Claim) -> Ptr<Node> {
+    Ptr::at(claim.node)
+}
+
+/// Whether the claim is still this life's.
+pub(super) fn holds_claim(tx: &Transaction<'_>, claim: Claim) -> Result<bool> {
+    Ok(tx.incarnation() == claim.incarnation
+        && tx.get(node_of(claim))?.incarnation == claim.incarnation.0)
+}
+
+/// Ends a claimed activity with its result.
+pub(super) fn complete<A: Task>(
+    tx: &mut Transaction<'_>,
+    claim: Claim,
+    output: A::Output,
+) -> Result<()> {
+    let node = unlink(tx, node_of(claim))?;
+    handle::complete(tx, super::TaskHandle::at(node.result), output)?;
+    tx.get_mut(finished(tx.start.arena))?.completed += 1;
+    tx.free(node.argument)?;
+    tx.free(node_of(claim))
+}
+
+/// Ends a claimed activity without a result.
+pub(super) fn mark_failed(tx: &mut Transaction<'_>, node: Ptr<Node>, reason: &str) -> Result<()> {
+    let found = unlink(tx, node)?;
+    handle::fail(tx, found.result)?;
+    let next = tx.get(finished(tx.start.arena))?.failure;
+    let failure = tx.alloc(Failure {
+        next,
+        name: found.name,
+        reason: pack_text(reason),
+    })?;
+    let list = tx.get_mut(finished(tx.start.arena))?;
+    list.failure = failure;
+    list.failed += 1;
+    tx.free(found.argument)?;
+    tx.free(node)
+}
+
+/// The newest failure of any stripe.
+pub(super) fn find_failure(tx: &Transaction<'_>) -> Result<Option<ErrorKind>> {
+    for index in 0..STRIPES {
+        let failure = tx.get(finished(index))?.failure;
+        if !failure.is_null() {
+            let failure = tx.get(failure)?;
+            let (name, reason) = (unpack_text(&failure.name), unpack_text(&failure.reason));
+            return Ok(Some(ErrorKind::TaskFailed { name, reason }));
+        }
+    }
+    Ok(None)
+}
+
+/// Frees what is kept of failures; the counts stay.
+pub(super) fn clear_failures(tx: &mut Transaction<'_>) -> Result<u64> {
+    let mut cleared = 0;
+    for index in 0..STRIPES {
+        let mut failure = tx.get(finished(index))?.failure;
+        if failure.is_null() {
+            continue;
+        }
+        tx.get_mut(finished(index))?.failure = Ptr::null();
+        while !failure.is_null() {
+            let next = tx.get(failure)?.next;
+            tx.free(failure)?;
+            failure = next;
+            cleared += 1;
+        }
+    }
+    Ok(cleared)
+}
+
+pub(super) fn task_counts(tx: &Transaction<'_>) -> Result<TaskCounts> {
+    let mut counts = TaskCounts::default();
+    for index in 0..STRIPES {
+        counts.pending += tx.get(pending(index))?.count;
+        counts.claimed += tx.get(claimed(index))?.count;
+        let finished = tx.get(finished(index))?;
+        counts.completed += finished.completed;
+        counts.failed += finished.failed;
+    }
+    Ok(counts)
+}

@@ -1,0 +1,451 @@
+//! Keeps a station's recovery lines: a thread with a connection of its own to the page server, which
+//! drives the protocol's [`CheckpointClient`].
+//!
+//! ```text
+//!   engine ── jobs, bell ──────────────────► Keeper ── Offer, Pages …, Complete ──► page server
+//!          ◄── collects, a few pages at a time ──┘ ◄── Taken, Refused, Pages ─────┘
+//! ```
+//!
+//! This driver adds what the protocol leaves open: retries with a back-off, a [`ConnectionMonitor`]
+//! for connections that fail silently, and the number of pages that are collected at a time.
+
+use std::collections::VecDeque;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use plurix_net::handshake::{Client, ConnectError};
+use plurix_net::{Connection, Credentials, LeaderLocator, MAX_TIMEOUT, NetError, Traffic};
+use plurix_protocol::Time;
+use plurix_protocol::team::liveness::{ConnectionAction, ConnectionMonitor};
+use plurix_protocol::team::{
+    CheckpointClient, CheckpointClientSettings, CheckpointCommand, CheckpointRequest,
+};
+use plurix_wire::message::team_checkpoint::{
+    TeamCheckpoint, TeamCheckpointRequest, TeamCheckpointResponse,
+};
+use plurix_wire::message::{IncarnationTag, ToLeader, ToStation};
+use plurix_wire::{ClusterId, Generation, Incarnation};
+use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
+
+use super::TeamError;
+use super::engine::Engine;
+use super::wait_time::ns;
+use crate::admin::wait_until;
+use crate::session::{HANDSHAKE_TIMEOUT, SessionWatch};
+
+/// Pages that are collected at a time: some 20 µs, for which a worker may have to wait.
+const COLLECT_BATCH_PAGES: usize = 64;
+/// Where stations have the same memory, a part may have to wait until others have copied theirs.
+const COLLECT_RETRY_PERIOD: Duration = Duration::from_millis(1);
+/// Minimum and maximum pause between two attempts to reach the page server.
+const RETRY_MIN: Duration = Duration::from_millis(5);
+const RETRY_MAX: Duration = Duration::from_millis(100);
+/// Interval between two checks of a connection's liveness.
+const CHECK_PERIOD: Duration = Duration::from_millis(50);
+
+/// Where the engine leaves jobs.
+#[derive(Debug, Clone)]
+pub(super) struct Mailbox(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    jobs: Mutex<VecDeque<CheckpointRequest>>,
+    waker: OwnedFd,
+    is_closed: AtomicBool,
+}
+
+impl Mailbox {
+    pub(super) fn new() -> std::io::Result<Self> {
+        Ok(Self(Arc::new(Shared {
+            jobs: Mutex::default(),
+            waker: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
+            is_closed: AtomicBool::new(false),
+        })))
+    }
+
+    pub(super) fn post(&self, job: CheckpointRequest) {
+        let mut jobs = self.0.jobs.lock().unwrap_or_else(PoisonError::into_inner);
+        jobs.push_back(job);
+        drop(jobs);
+        self.wake();
+    }
+
+    /// Nothing will be left any more.
+    pub(super) fn close(&self) {
+        self.0.is_closed.store(true, Ordering::Release);
+        self.wake();
+    }
+
+    fn wake(&self) {
+        // Only a full counter is refused, which wakes as well.
+        let _ = rustix::io::write(&self.0.waker, &1_u64.to_ne_bytes());
+    }
+
+    fn take(&self) -> VecDeque<CheckpointRequest> {
+        let mut count = [0; 8];
+        // Nothing is there to be read if nobody has rung.
+        let _ = rustix::io::read(&self.0.waker, &mut count);
+        std::mem::take(&mut self.0.jobs.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn is_closed(&self) -> bool {
+        self.0.is_closed.load(Ordering::Acquire)
+    }
+}
+
+/// How a station reaches the page server about its recovery lines.
+#[derive(Debug, Clone)]
+pub(super) struct CheckpointConnector {
+    pub(super) route: LeaderLocator,
+    pub(super) cluster: ClusterId,
+    pub(super) credentials: Credentials,
+    /// How long the page server may be away.
+    pub(super) timeout: Duration,
+    pub(super) session: SessionWatch,
+    pub(super) incarnation: Incarnation,
+    pub(super) generation: Generation,
+    pub(super) settings: CheckpointClientSettings,
+    /// From a cut until its pages are collected: meanwhile the page server may hear them pass.
+    pub(super) delay: Duration,
+}
+
+impl CheckpointConnector {
+    fn connect(&self) -> Result<(Connection, Liveness), ConnectError> {
+        // Read first: if the leader changes during the attempt, this connection may be to the old one.
+        let term = self.session.view().term;
+        let client = Client {
+            credentials: &self.credentials,
+            cluster: Some(self.cluster),
+            shm_transport: true,
+            timeout: HANDSHAKE_TIMEOUT,
+            read_only: false,
+        };
+        let (connection, _) = self.route.connect(&client)?;
+        let liveness = Liveness {
+            monitor: ConnectionMonitor::new(Time(0), self.session.failure_timeout(), term),
+            opened: Instant::now(),
+            checked: Instant::now(),
+            traffic: connection.traffic(),
+            was_full: false,
+        };
+        Ok((connection, liveness))
+    }
+
+    fn request(&self, request: TeamCheckpointRequest) -> ToLeader {
+        ToLeader::TeamCheckpoint(
+            IncarnationTag::new(self.incarnation, self.generation),
+            request,
+        )
+    }
+
+    /// What the page server calls the team that begins, and its newest line.
+    pub(super) fn get_latest(&self) -> Result<(u64, Option<TeamCheckpoint>), TeamError> {
+        let start = Instant::now();
+        let deadline = start + self.timeout.min(MAX_TIMEOUT);
+        loop {
+            let answer = self.connect().and_then(|(connection, liveness)| {
+                let address = self.route.address();
+                self.get_latest_on(connection, liveness, deadline)
+                    .map_err(|source| ConnectError::HandshakeFailed { address, source })
+            });
+            match answer {
+                Ok(Some(ToStation::TeamCheckpoint(TeamCheckpointResponse::Latest {
+                    epoch,
+                    checkpoint,
+                }))) => {
+                    return Ok((epoch, checkpoint));
+                }
+                Ok(Some(ToStation::TeamCheckpoint(TeamCheckpointResponse::Fatal(reason)))) => {
+                    return Err(TeamError::CheckpointLost(reason));
+                }
+                Err(error) if error.is_transient() && Instant::now() < deadline => {
+                    std::thread::sleep(retry_pause(start));
+                }
+                Err(error) => return Err(TeamError::Connect(Arc::new(error))),
+                Ok(_) => {
+                    let error = ConnectError::TimedOut(self.route.address());
+                    return Err(TeamError::Connect(Arc::new(error)));
+                }
+            }
+        }
+    }
+
+    /// Sends the question of [`get_latest`](Self::get_latest). Returns `None` if `deadline` passes without an answer.
+    fn get_latest_on(
+        &self,
+        mut connection: Connection,
+        mut liveness: Liveness,
+        deadline: Instant,
+    ) -> Result<Option<ToStation>, NetError> {
+        connection.queue(&self.request(TeamCheckpointRequest::GetLatest(self.settings.team)))?;
+        while Instant::now() < deadline {
+            match wait_until(
+                &mut connection,
+                Instant::now() + CHECK_PERIOD,
+                Connection::next,
+            )? {
+                None | Some(ToStation::TeamCheckpoint(TeamCheckpointResponse::Pong)) => {}
+                answer => return Ok(answer),
+            }
+            liveness.check(&mut connection, self)?;
+        }
+        Ok(None)
+    }
+}
+
+/// The pause before the next attempt to connect, in an outage that began at `since`.
+fn retry_pause(since: Instant) -> Duration {
+    (since.elapsed() / 8).clamp(RETRY_MIN, RETRY_MAX)
+}
+
+/// Feeds the traffic of one connection to its [`ConnectionMonitor`].
+struct Liveness {
+    monitor: ConnectionMonitor,
+    opened: Instant,
+    checked: Instant,
+    /// The connection's traffic at the previous check.
+    traffic: Traffic,
+    /// The socket's send buffer was full at the previous check.
+    was_full: bool,
+}
+
+impl Liveness {
+    /// Queues a ping if one is due, and fails if the connection must be replaced.
+    fn check(
+        &mut self,
+        connection: &mut Connection,
+        connector: &CheckpointConnector,
+    ) -> Result<(), NetError> {
+        if self.checked.elapsed() < CHECK_PERIOD {
+            return Ok(());
+        }
+        self.checked = Instant::now();
+        let now = Time(ns(self.opened.elapsed()));
+        let before = std::mem::replace(&mut self.traffic, connection.traffic());
+        // A buffer with free space accepts bytes even if the peer is gone; a full one does not.
+        let was_full = std::mem::replace(&mut self.was_full, connection.is_sending());
+        if self.traffic.received > before.received || (was_full && self.traffic.sent > before.sent)
+        {
+            self.monitor.progressed(now);
+        }
+        match self.monitor.tick(now, &connector.session.view()) {
+            None => Ok(()),
+            Some(ConnectionAction::Ping) => {
+                connection.queue(&connector.request(TeamCheckpointRequest::Ping))
+            }
+            Some(ConnectionAction::Reconnect) => Err(NetError::Closed),
+        }
+    }
+}
+
+/// The thread's own.
+pub(super) struct CheckpointDriver<'e> {
+    engine: &'e Engine,
+    mailbox: Mailbox,
+    connector: &'e CheckpointConnector,
+    machine: CheckpointClient,
+    connection: Option<Connection>,
+    /// Set together with `connection`.
+    liveness: Option<Liveness>,
+    /// When the first of the current series of attempts to connect failed.
+    failing_since: Option<Instant>,
+    /// When the pages of the last cut may be collected.
+    collect_at: Instant,
+}
+
+impl<'e> CheckpointDriver<'e> {
+    pub(super) fn new(
+        engine: &'e Engine,
+        mailbox: Mailbox,
+        connector: &'e CheckpointConnector,
+    ) -> Self {
+        Self {
+            engine,
+            mailbox,
+            connector,
+            machine: CheckpointClient::new(connector.settings),
+            connection: None,
+            liveness: None,
+            failing_since: None,
+            collect_at: Instant::now(),
+        }
+    }
+
+    /// Does what the engine wants until that has ended.
+    pub(super) fn run(mut self) {
+        while !self.mailbox.is_closed() {
+            for job in self.mailbox.take() {
+                if matches!(job, CheckpointRequest::Upload { .. }) {
+                    self.collect_at = Instant::now() + self.connector.delay;
+                }
+                self.machine.submit(job);
+                self.run_commands();
+            }
+            if self.machine.is_idle() {
+                self.sleep(None);
+                continue;
+            }
+            if self.connection.is_none() && !self.reconnect() {
+                self.sleep(Some(self.failing_since.map_or(RETRY_MIN, retry_pause)));
+                continue;
+            }
+            match self.exchange() {
+                Ok(true) => {}
+                Ok(false) => self.sleep(Some(
+                    self.next_collect_in()
+                        .unwrap_or(CHECK_PERIOD)
+                        .min(CHECK_PERIOD),
+                )),
+                Err(_) => self.disconnect(),
+            }
+        }
+    }
+
+    /// Sends, collects and takes what has come; returns whether there may be more to do at once.
+    fn exchange(&mut self) -> Result<bool, NetError> {
+        let Some(connection) = &mut self.connection else {
+            return Ok(false);
+        };
+        let received = connection.receive()?;
+        if let Some(liveness) = &mut self.liveness {
+            liveness.check(connection, self.connector)?;
+        }
+        while let Some(answer) = match &mut self.connection {
+            Some(connection) => connection.next::<ToStation>()?,
+            None => None,
+        } {
+            if self.machine.handle(answer).is_err() {
+                self.disconnect();
+            }
+            self.run_commands();
+        }
+        let Some(connection) = &mut self.connection else {
+            return Ok(false);
+        };
+        let is_sent = connection.flush()?;
+        Ok(received || (is_sent && self.collect()))
+    }
+
+    /// How long no pages are collected.
+    fn remaining_delay(&self) -> Option<Duration> {
+        let remaining = self.collect_at.saturating_duration_since(Instant::now());
+        Some(remaining).filter(|remaining| !remaining.is_zero())
+    }
+
+    /// When to look again for pages, if there may be some by then.
+    fn next_collect_in(&self) -> Option<Duration> {
+        let wanted = self.machine.wants_pages();
+        wanted.map(|_| self.remaining_delay().unwrap_or(COLLECT_RETRY_PERIOD))
+    }
+
+    /// Takes some more pages of the part; returns whether any were wanted.
+    fn collect(&mut self) -> bool {
+        let wanted = self.machine.wants_pages();
+        let Some(barrier) = wanted.filter(|_| self.remaining_delay().is_none()) else {
+            return false;
+        };
+        let collected = self
+            .engine
+            .with_peer(|peer| Ok(peer.collect(barrier, COLLECT_BATCH_PAGES)));
+        // If the team has ended, there is no part either.
+        let collected = collected.unwrap_or_default();
+        let is_waiting = matches!(&collected, Some((pages, false)) if pages.is_empty());
+        self.machine.on_collected(collected);
+        self.run_commands();
+        !is_waiting
+    }
+
+    fn run_commands(&mut self) {
+        while let Some(command) = self.machine.poll() {
+            match command {
+                CheckpointCommand::Send(request) => self.send(&self.connector.request(request)),
+                CheckpointCommand::RequestHeapCheckpoint => self.send(&ToLeader::Checkpoint),
+                CheckpointCommand::Loaded(pages) => {
+                    // If the team cannot go on, its workers know.
+                    let _ = self.engine.with_peer(|peer| peer.on_pages_loaded(&pages));
+                }
+                CheckpointCommand::Finished {
+                    barrier,
+                    commit: number,
+                    snooped_pages: snooped,
+                } => self.engine.end_checkpoint(barrier, number, snooped),
+                CheckpointCommand::Unavailable(reason) => {
+                    self.fail(TeamError::CheckpointLost(reason))
+                }
+            }
+        }
+    }
+
+    /// Sends pages without copying them, as far as the socket takes them; queues what is short.
+    fn send(&mut self, message: &ToLeader) {
+        let has_pages = matches!(
+            message,
+            ToLeader::TeamCheckpoint(_, TeamCheckpointRequest::Pages(_))
+        );
+        let Some(connection) = &mut self.connection else {
+            return;
+        };
+        let sent = match has_pages {
+            true => connection.send(message).map(drop),
+            false => connection.queue(message),
+        };
+        if sent.is_err() {
+            self.disconnect();
+        }
+    }
+
+    fn fail(&self, reason: TeamError) {
+        self.engine.report_failure(reason);
+        self.mailbox.close();
+    }
+
+    fn disconnect(&mut self) {
+        (self.connection, self.liveness) = (None, None);
+        self.machine.on_disconnected();
+    }
+
+    /// Tries to reach the page server.
+    fn reconnect(&mut self) -> bool {
+        match self.connector.connect() {
+            Ok((connection, liveness)) => {
+                (self.connection, self.liveness) = (Some(connection), Some(liveness));
+                self.failing_since = None;
+                self.machine.on_connected();
+                self.run_commands();
+                true
+            }
+            Err(error) => {
+                let since = *self.failing_since.get_or_insert_with(Instant::now);
+                if !error.is_transient() || since.elapsed() > self.connector.timeout {
+                    self.fail(TeamError::Connect(Arc::new(error)));
+                }
+                false
+            }
+        }
+    }
+
+    /// Sleeps until there is a job, the connection has something, or `timeout` is over.
+    fn sleep(&self, timeout: Option<Duration>) {
+        let waker = PollFd::new(&self.mailbox.0.waker, PollFlags::IN);
+        let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
+        let mut fds = Vec::with_capacity(2);
+        fds.push(waker);
+        if let Some(connection) = &self.connection {
+            fds.push(PollFd::from_borrowed_fd(
+                connection.as_fd(),
+                connection.interest(),
+            ));
+        }
+        if self
+            .connection
+            .as_ref()
+            .is_none_or(Connection::prepare_sleep)
+        {
+            // Whatever comes of it, everything is looked at again.
+            let _ = poll(&mut fds, timeout.as_ref());
+        }
+        self.connection.iter().for_each(Connection::mark_awake);
+    }
+}

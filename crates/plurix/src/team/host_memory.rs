@@ -1,0 +1,63 @@
+//! How stations that are all on one host come to have the same memory for their team.
+//!
+//! ```text
+//!   first station   makes the memory ──► says what it is called ──► all map it, if all can
+//!   others                               look whether they can ──┘
+//! ```
+
+use std::sync::Arc;
+
+use plurix_memory::HostMemory;
+use plurix_protocol::team::Consistency;
+use tracing::debug;
+
+use super::engine::Engine;
+use super::record::Epoch;
+use super::region::RegionRecord;
+use super::{TeamError, TeamOptions};
+use crate::error::Result;
+
+/// Gives the stations of a team the same memory, if they want it and are all on one host; before their regions are added.
+/// All come here at the same time.
+pub(super) fn negotiate(
+    engine: &Engine,
+    epoch: &Epoch,
+    team: &TeamOptions,
+    regions: &[RegionRecord],
+) -> Result<()> {
+    let models = regions.iter().map(RegionRecord::consistency);
+    let mut models = models.filter(|model| *model != Consistency::Transactional);
+    // A log needs all to happen by the protocol.
+    let is_wanted = team.share_host_memory && team.message_logging.is_none();
+    if !is_wanted || models.any(|model| model == Consistency::Sequential) {
+        return Ok(());
+    }
+    let (bytes, is_local) = engine.with(|core| (core.peer.view().len(), core.all_peers_local()));
+    let mut memory = match is_local && epoch.rank == 0 {
+        true => ok_or_log(HostMemory::create(bytes, epoch.id)),
+        false => None,
+    };
+    let name = memory.as_ref().and_then(HostMemory::name);
+    let names = engine.station_barrier(name.map(String::into_bytes))?;
+    let name = names.first().cloned().flatten().unwrap_or_default();
+    if epoch.rank > 0 && is_local && !name.is_empty() {
+        let name = String::from_utf8_lossy(&name);
+        memory = ok_or_log(HostMemory::open(&name, bytes, epoch.id));
+    }
+    let mapped = engine.station_barrier(memory.is_some().then(|| vec![1]))?;
+    if mapped.len() != usize::from(epoch.size()) || !mapped.iter().all(Option::is_some) {
+        return Ok(());
+    }
+    let Some(memory) = memory else { return Ok(()) };
+    let adopted = engine.with(|core| core.adopt_host_memory(&memory));
+    adopted.map_err(|error| TeamError::Memory(Arc::new(error)))?;
+    engine.host_memory.get_or_init(|| memory);
+    Ok(())
+}
+
+fn ok_or_log(memory: std::io::Result<HostMemory>) -> Option<HostMemory> {
+    let log = |error: &std::io::Error| {
+        debug!(target: "plurix::team", %error, "stations of this host do without common memory");
+    };
+    memory.inspect_err(log).ok()
+}

@@ -1,0 +1,279 @@
+//! How a team comes together: each station enters itself in the heap, waits until all have, and connects
+//! to them.
+
+use std::io::ErrorKind as ErrorKindOfSystem;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use plurix_memory::{Error as MemoryError, View};
+use plurix_net::datagrams::digest;
+use plurix_net::{Address, Listener, MAX_TIMEOUT};
+use plurix_protocol::team::{CheckpointClientSettings, Peer, Settings};
+use plurix_wire::{Incarnation, Rank, Snooping};
+
+use super::checkpoint::{CheckpointPolicy, Checkpoints};
+use super::checkpoint_client::{CheckpointConnector, Mailbox};
+use super::datagram_transport::DatagramTransport;
+use super::engine::{Engine, EpochResources};
+use super::mesh::MeshBuilder;
+use super::record::{self, Epoch};
+use super::watchdog::{Warnings, Watchdog};
+use super::{TeamError, TeamOptions};
+use crate::error::{ErrorKind, Result};
+use crate::station::Station;
+
+/// While stations meet, it is looked this often whether the team is still the same.
+const POLL_PERIOD: Duration = Duration::from_millis(20);
+
+/// What is written before a cut is mostly read behind it: so for one part in so many of the time from one line to the next, the page
+/// server may hear it pass before it is named.
+const SNOOP_DELAY_DIVISOR: u32 = 10;
+
+/// Where a station waits for the others of its team.
+pub(super) struct Endpoint {
+    listener: Listener,
+    /// What the others are told.
+    address: Address,
+    /// The incarnation in which the station takes part. A later one is fenced.
+    pub(super) incarnation: Incarnation,
+}
+
+impl Endpoint {
+    /// Opens one for stations that are where the page server is: on this machine, if it was found here.
+    pub(super) fn open(station: &Station, team: &TeamOptions) -> Result<Self> {
+        let host = match &station.route {
+            Some(route) => route.address().local_ip().map_err(TeamError::from)?,
+            None => IpAddr::V4(Ipv4Addr::LOCALHOST),
+        };
+        let address = match &team.listen {
+            Some(address) => address.clone(),
+            None if host.is_loopback() => {
+                // No other station has both.
+                let (cluster, incarnation_id) = (station.cluster(), station.incarnation());
+                Address::Unix(format!("@plurix-team-{cluster}-{incarnation_id}").into())
+            }
+            None => SocketAddr::new(host, 0).into(),
+        };
+        // The task belongs to the incarnation that claimed it, which may have ended already.
+        let claim = station.tasks.claim;
+        let incarnation = claim.map_or_else(|| station.incarnation(), |claim| claim.incarnation);
+        Self::bind(station, &address, host, incarnation)
+    }
+
+    fn bind(
+        station: &Station,
+        address: &Address,
+        host: IpAddr,
+        incarnation: Incarnation,
+    ) -> Result<Self> {
+        let credentials = station.shared.driver().options().credentials.clone();
+        let bound = Listener::check_credentials(address, &credentials)
+            .and_then(|()| Listener::bind(address));
+        let listener = bound.map_err(|error| TeamError::Listen(Arc::new(error)))?;
+        let address = listener
+            .address()
+            .map_err(TeamError::from)?
+            .with_default_host(host);
+        Ok(Self {
+            listener,
+            address,
+            incarnation,
+        })
+    }
+
+    /// Makes it one that `other` can reach, a station of another machine.
+    fn expose_to(&mut self, station: &Station, team: &TeamOptions, other: &Address) -> Result<()> {
+        let host = other.local_ip().map_err(TeamError::from)?;
+        match &team.listen {
+            None => {
+                *self = Self::bind(
+                    station,
+                    &SocketAddr::new(host, 0).into(),
+                    host,
+                    self.incarnation,
+                )?
+            }
+            Some(_) => {
+                self.address = self
+                    .listener
+                    .address()
+                    .map_err(TeamError::from)?
+                    .with_default_host(host)
+            }
+        }
+        match self.address.is_local() {
+            true => Err(TeamError::UnreachableAddress(self.address.clone()).into()),
+            false => Ok(()),
+        }
+    }
+}
+
+/// Memory for the team's regions. That of the formation before may be in its way, which a thread is giving
+/// back.
+fn reserve_view(
+    station: &Station,
+    team: &TeamOptions,
+    unmap_thread: Option<JoinHandle<()>>,
+) -> Result<View, TeamError> {
+    let bytes = station.heap_bytes();
+    let addresses = team.addresses.as_ref();
+    let mut view = View::reserve_at(bytes, team.mechanism, addresses);
+    if view.is_err()
+        && let Some(thread) = unmap_thread
+    {
+        // A panic there has been printed; there is nothing to add.
+        let _ = thread.join();
+        view = View::reserve_at(bytes, team.mechanism, addresses);
+    }
+    view.map_err(|error| match &error {
+        MemoryError::View { source, .. } if source.kind() == ErrorKindOfSystem::OutOfMemory => {
+            TeamError::Reservation(bytes)
+        }
+        _ => TeamError::Memory(Arc::new(error)),
+    })
+}
+
+/// Waits until the team is complete, and connects to all of it.
+pub(super) fn create_engine(
+    station: &mut Station,
+    team: &TeamOptions,
+    endpoint: &mut Endpoint,
+    unmap_thread: Option<JoinHandle<()>>,
+) -> Result<(Engine, Epoch)> {
+    // First: others need not wait for a member that cannot be one.
+    let view = reserve_view(station, team, unmap_thread)?;
+    let (resources, epoch) = connect(station, team, endpoint)?;
+    let settings = Settings {
+        read_ahead: team.read_ahead,
+        ..Settings::default()
+    };
+    let peer = Peer::new(Rank(epoch.rank), epoch.size(), settings, view);
+    let engine = Engine::new(peer, resources, team.spin).map_err(ErrorKind::system)?;
+    engine.with(|core| core.on_failure = team.on_failure);
+    Ok((engine, epoch))
+}
+
+/// The same for a station that has an engine already.
+pub(super) fn connect(
+    station: &mut Station,
+    team: &TeamOptions,
+    endpoint: &mut Endpoint,
+) -> Result<(EpochResources, Epoch)> {
+    let deadline = Instant::now() + team.join_timeout.min(MAX_TIMEOUT);
+    let credentials = station.shared.driver().options().credentials.clone();
+    let (epoch, mut links) = loop {
+        let epoch = await_epoch(station, team, endpoint, deadline)?;
+        let mesh = MeshBuilder {
+            listener: &endpoint.listener,
+            cluster: station.cluster(),
+            credentials: &credentials,
+            shm_transport: team.shm_transport,
+            team: epoch.id,
+            rank: Rank(epoch.rank),
+            addresses: &epoch.addresses,
+            deadline,
+        };
+        let mut last_check = Instant::now();
+        let mut watchdog = Watchdog::new(station.watch_session(), &team.name, &epoch);
+        let is_current = |connected: &[Rank]| {
+            if last_check.elapsed() < POLL_PERIOD {
+                return Ok(true);
+            }
+            last_check = Instant::now();
+            station.latest()?;
+            watchdog.check_connecting(connected)?;
+            let current = record::register(station, team, &endpoint.address, endpoint.incarnation)?;
+            Ok(current.as_ref() == Some(&epoch))
+        };
+        if let Some(links) = mesh.connect_all(is_current)? {
+            break (epoch, links);
+        }
+        if Instant::now() > deadline {
+            return Err(TeamError::JoinTimeout(Rank(team.stations - 1)).into());
+        }
+    };
+    let mailbox = Mailbox::new().map_err(ErrorKind::system)?;
+    // Without a page server that can be reached there is nowhere to keep them.
+    let options = team.checkpoints.filter(|_| station.route.is_some());
+    let checkpoints = Checkpoints::new(options, mailbox);
+    let (snooping, cluster) = (station.snooping(), station.cluster());
+    let datagrams = DatagramTransport::open(snooping, cluster, &epoch, &mut links)?;
+    Ok((
+        EpochResources {
+            links,
+            datagrams,
+            checkpoints,
+        },
+        epoch,
+    ))
+}
+
+/// What the station's recovery lines need, unless it has no page server that can be reached.
+pub(super) fn checkpoint_connector(
+    station: &Station,
+    epoch: &Epoch,
+    team: &TeamOptions,
+) -> Option<CheckpointConnector> {
+    let route = station.route.clone()?;
+    let options = station.shared.driver().options().clone();
+    let snoops = station.snooping() != Snooping::Off;
+    let policy = team
+        .checkpoints
+        .filter(|policy| snoops && !policy.is_blocking());
+    Some(CheckpointConnector {
+        route,
+        cluster: station.cluster(),
+        credentials: options.credentials,
+        timeout: options.connect_timeout,
+        session: station.watch_session(),
+        incarnation: epoch.incarnations[usize::from(epoch.rank)],
+        generation: station.generation(),
+        settings: CheckpointClientSettings {
+            team: epoch.team,
+            rank: Rank(epoch.rank),
+            size: epoch.size(),
+            is_blocking: team.checkpoints.is_some_and(CheckpointPolicy::is_blocking),
+            digest: snoops.then_some(digest),
+        },
+        delay: policy.map_or(Duration::ZERO, |policy| {
+            policy.interval / SNOOP_DELAY_DIVISOR
+        }),
+    })
+}
+
+/// Enters the team and waits until all its stations are there, and can reach each other.
+fn await_epoch(
+    station: &mut Station,
+    team: &TeamOptions,
+    endpoint: &mut Endpoint,
+    deadline: Instant,
+) -> Result<Epoch> {
+    let mut warnings = Warnings::new(station.watch_session(), &team.name);
+    loop {
+        let mut epoch = record::register(station, team, &endpoint.address, endpoint.incarnation)?;
+        if epoch.is_none() {
+            // It may have entered just now, and be the last one: nobody else would bring it any news.
+            epoch = record::register(station, team, &endpoint.address, endpoint.incarnation)?;
+        }
+        if let Some(epoch) = epoch {
+            let mut addresses = epoch.addresses.iter();
+            match addresses.find(|address| !address.is_local()) {
+                Some(other) if endpoint.address.is_local() => {
+                    endpoint.expose_to(station, team, other)?;
+                    continue;
+                }
+                // Who is on one machine with the page server finds out just now that others are not.
+                Some(_) if epoch.addresses.iter().any(Address::is_local) => {}
+                _ => return Ok(epoch),
+            }
+        }
+        if Instant::now() > deadline {
+            return Err(TeamError::JoinTimeout(Rank(team.stations - 1)).into());
+        }
+        warnings.check_vacancies(station, team.stations)?;
+        station.wait_for_update(POLL_PERIOD)?;
+        station.latest()?;
+    }
+}

@@ -1,0 +1,69 @@
+//! What the workers of one station have in common in a transactional team.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use plurix_wire::{Incarnation, Rank};
+
+use super::progress::ProgressTable;
+use super::side_session::Missing;
+use crate::error::Result;
+use crate::station::Station;
+use crate::team::region_counts::RegionTable;
+use crate::team::worker_sessions::WorkerSessions;
+use crate::team::{TeamError, TeamOptions};
+
+/// See the module's text.
+pub(super) struct LocalWorkers {
+    pub(super) sessions: Arc<WorkerSessions>,
+    pub(super) table: ProgressTable,
+    /// The life of the station.
+    pub(super) incarnation: Incarnation,
+    /// Workers of the team,
+    pub(super) count: usize,
+    /// and at each station.
+    per_station: usize,
+    pub(super) join_timeout: Duration,
+}
+
+impl LocalWorkers {
+    /// That of `station`, whose workers work at this desk.
+    pub(super) fn new(
+        station: &Station,
+        team: &TeamOptions,
+        table: ProgressTable,
+        regions: RegionTable,
+    ) -> Result<Self> {
+        Ok(Self {
+            sessions: Arc::new(WorkerSessions::for_station(station, team, regions)?),
+            table,
+            incarnation: station.incarnation(),
+            count: team.total_workers(),
+            per_station: team.workers.into(),
+            join_timeout: team.join_timeout,
+        })
+    }
+
+    /// The place of the station where a worker runs.
+    pub(super) fn rank_of(&self, worker: usize) -> Rank {
+        Rank((worker / self.per_station) as u16)
+    }
+
+    /// Waits until all workers have come to the end of a phase, which was the last one if it `is_last`.
+    pub(super) fn end_phase(&self, station: &mut Station, phase: u64, is_last: bool) -> Result<()> {
+        let agree = self.wait(station, |tx| {
+            for worker in 0..self.count {
+                let slot = tx.get(self.table.slot(worker)?)?;
+                match (slot.phases > phase, slot.last == phase + 1) {
+                    (false, false) => return Ok(Err(Missing(Some(worker)))),
+                    (_, last) if last != is_last => return Ok(Ok(false)),
+                    _ => {}
+                }
+            }
+            Ok(Ok(true))
+        })?;
+        agree
+            .then_some(())
+            .ok_or(TeamError::CollectiveMismatch.into())
+    }
+}

@@ -1,0 +1,107 @@
+//! A program without its types. All that runs a team sees no more of it, and so is compiled once, and not for each
+//! program.
+//!
+//! ```text
+//!   all that runs a team ──► Untyped ──► Typed, which keeps data and outputs ──► Program
+//! ```
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError, RwLock};
+
+use super::lifecycle::Block;
+use super::{Phase, Program, Report, Setup, Worker};
+use crate::error::{OrCorrupt as _, Result};
+use crate::transaction::Transaction;
+
+/// What is left of a [`Program`].
+pub(super) trait ErasedProgram: Sync {
+    /// Lays its data out, and leaves it in the heap under this name, if there is a heap.
+    fn set_up(&self, setup: &mut Setup<'_, '_>, name: &str) -> Result<()>;
+
+    /// Finds the data that a team has in the heap.
+    fn load_data(&self, tx: &Transaction<'_>, name: &str) -> Result<()>;
+
+    /// Runs a phase of a worker.
+    fn phase(&self, worker: &mut Worker<'_>, phase: u64) -> Result<Phase<OutputHandle>>;
+}
+
+/// What a worker has returned, which [`TypedProgram`] keeps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct OutputHandle {
+    worker: usize,
+}
+
+/// A program, and what has types of its own.
+pub(super) struct TypedProgram<'p, P: Program> {
+    program: &'p P,
+    data: RwLock<Option<P::Data>>,
+    outputs: Mutex<BTreeMap<usize, P::Output>>,
+}
+
+impl<'p, P: Program> TypedProgram<'p, P> {
+    pub(super) fn new(program: &'p P) -> Self {
+        Self {
+            program,
+            data: RwLock::new(None),
+            outputs: Mutex::new(BTreeMap::new()),
+        }
+    }
+
+    fn set_data(&self, data: P::Data) {
+        *self.data.write().unwrap_or_else(PoisonError::into_inner) = Some(data);
+    }
+
+    /// Gives out what these workers have returned.
+    pub(super) fn take(&self, handles: &[OutputHandle]) -> Vec<P::Output> {
+        let mut outputs = self.outputs.lock().unwrap_or_else(PoisonError::into_inner);
+        let take = |handle: &OutputHandle| outputs.remove(&handle.worker);
+        handles.iter().filter_map(take).collect()
+    }
+
+    /// Calls `inspect` with the report as the program's user knows it.
+    pub(super) fn with_typed_report<T>(
+        &self,
+        report: &Report<OutputHandle>,
+        inspect: impl FnOnce(&Report<P::Output>) -> T,
+    ) -> T {
+        let typed = report.with_outputs(self.take(&report.outputs));
+        let result = inspect(&typed);
+        let mut outputs = self.outputs.lock().unwrap_or_else(PoisonError::into_inner);
+        let workers = report.outputs.iter().map(|handle| handle.worker);
+        outputs.extend(workers.zip(typed.outputs));
+        result
+    }
+}
+
+impl<P: Program> ErasedProgram for TypedProgram<'_, P> {
+    fn set_up(&self, setup: &mut Setup<'_, '_>, name: &str) -> Result<()> {
+        let data = self.program.setup(setup)?;
+        self.set_data(data);
+        if let Some(tx) = &mut setup.heap {
+            let data = tx.alloc(data)?;
+            tx.set_root(name, data)?;
+            setup.data = Some(Block::of(data));
+        }
+        Ok(())
+    }
+
+    fn load_data(&self, tx: &Transaction<'_>, name: &str) -> Result<()> {
+        self.set_data(*tx.get(tx.root(name)?)?);
+        Ok(())
+    }
+
+    fn phase(&self, worker: &mut Worker<'_>, phase: u64) -> Result<Phase<OutputHandle>> {
+        let data = *self.data.read().unwrap_or_else(PoisonError::into_inner);
+        let outcome = self
+            .program
+            .phase(worker, &data.or_corrupt("team")?, phase)?;
+        let Phase::Done(output) = outcome else {
+            return Ok(Phase::Continue);
+        };
+        let mut outputs = self.outputs.lock().unwrap_or_else(PoisonError::into_inner);
+        outputs.insert(worker.index, output);
+        Ok(Phase::Done(OutputHandle {
+            worker: worker.index,
+        }))
+    }
+}

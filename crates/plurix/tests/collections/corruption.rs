@@ -1,0 +1,242 @@
+//! Garbage in headers, directories, nodes and segments: a typed error, no panic, no endless loop.
+
+use plurix::collections::{HeapBTreeMap, HeapBytes, HeapMap, HeapQueue, HeapVec};
+use plurix::{ErrorKind, Ptr, Result, Station, Transaction};
+use proptest::prelude::*;
+
+use super::{cluster, is_corrupt, is_layout_mismatch, run, stations};
+
+/// Keys of the hash map: enough for a root of all its slots.
+const KEYS: u32 = 20_000;
+
+/// One of each, with some contents.
+#[derive(Debug, Clone, Copy)]
+struct Fixture {
+    vec: HeapVec<u64>,
+    tree: HeapBTreeMap<u64, u64>,
+    queue: HeapQueue<u64>,
+    map: HeapMap<u32, u64>,
+    bytes: HeapBytes,
+}
+
+fn create_fixture(tx: &mut Transaction<'_>) -> Result<Fixture> {
+    let fixture = Fixture {
+        vec: HeapVec::create(tx)?,
+        tree: HeapBTreeMap::create(tx)?,
+        queue: HeapQueue::create(tx)?,
+        map: HeapMap::from_entries(tx, (0..KEYS).map(|key| (key, key.into())))?,
+        bytes: HeapBytes::new(tx, b"some bytes")?,
+    };
+    fixture.vec.extend(tx, 0..200)?;
+    fixture
+        .tree
+        .extend(tx, (0..3000).map(|key| (key * 2, key)))?;
+    fixture.queue.extend(tx, 0..300)?;
+    fixture.queue.drain(tx, 100)?;
+    Ok(fixture)
+}
+
+type Operation = fn(&mut Transaction<'_>, Fixture) -> Result<()>;
+
+/// Some use of everything; each must end whatever the heap holds.
+const OPERATIONS: [Operation; 20] = [
+    |tx, fixture| fixture.vec.push(tx, 1).map(drop),
+    |tx, fixture| fixture.vec.swap_remove(tx, 17).map(drop),
+    |tx, fixture| fixture.vec.to_vec(tx).map(drop),
+    |tx, fixture| fixture.vec.iter(tx)?.try_for_each(|value| value.map(drop)),
+    |tx, fixture| fixture.vec.destroy(tx),
+    |tx, fixture| {
+        for key in (0..6000).step_by(7) {
+            fixture.tree.get(tx, key)?;
+            fixture.tree.insert(tx, key, key)?;
+            fixture.tree.remove(tx, key + 2)?;
+        }
+        Ok(())
+    },
+    |tx, fixture| fixture.tree.iter(tx)?.try_for_each(|entry| entry.map(drop)),
+    |tx, fixture| {
+        let mut entries = fixture.tree.range(tx, 100..5000)?.rev();
+        entries.try_for_each(|entry| entry.map(drop))
+    },
+    |tx, fixture| fixture.tree.destroy(tx),
+    |tx, fixture| {
+        for _ in 0..250 {
+            fixture.queue.push(tx, 7)?;
+            fixture.queue.pop(tx)?;
+            fixture.queue.len(tx)?;
+        }
+        Ok(())
+    },
+    |tx, fixture| {
+        fixture
+            .queue
+            .iter(tx)?
+            .try_for_each(|value| value.map(drop))
+    },
+    |tx, fixture| fixture.queue.destroy(tx),
+    |tx, fixture| {
+        for key in (0..KEYS).step_by(97) {
+            fixture.map.update(tx, key, |value| *value += 1)?;
+            fixture.map.insert(tx, key + KEYS, 5)?;
+            fixture.map.remove(tx, key)?;
+        }
+        Ok(())
+    },
+    |tx, fixture| fixture.map.iter(tx)?.try_for_each(|entry| entry.map(drop)),
+    |tx, fixture| fixture.map.retain(tx, |_, key, _| Ok(key % 16 != 0)),
+    |tx, fixture| fixture.map.destroy(tx),
+    |tx, fixture| fixture.bytes.as_bytes(tx).map(drop),
+    |tx, fixture| {
+        fixture.bytes.as_bytes_mut(tx)?.fill(1);
+        fixture.bytes.truncate(tx, 5)
+    },
+    |tx, fixture| fixture.bytes.push(tx, b"more than there is room for"),
+    |tx, fixture| fixture.bytes.destroy(tx),
+];
+
+fn run_operations(station: &mut Station, fixture: Fixture) -> Vec<ErrorKind> {
+    let results = OPERATIONS.iter().map(|operation| {
+        // Taken back, so that each meets the damage as it was made.
+        let result = station.transaction(|tx| {
+            operation(tx, fixture)?;
+            Err::<(), _>(tx.abort("as told"))
+        });
+        result.expect_err("it is taken back").into_kind()
+    });
+    results.collect()
+}
+
+fn is_success(kind: &ErrorKind) -> bool {
+    matches!(kind, ErrorKind::Aborted(_))
+}
+
+/// Where the parts begin: headers, a segment, nodes of each level, leaves.
+fn structure_offsets(tx: &Transaction<'_>, fixture: Fixture) -> Result<[u64; 12]> {
+    let word = |at: u64| tx.get(Ptr::<u64>::at(at)).copied();
+    let (queue, tree) = (
+        fixture.queue.as_ptr().offset(),
+        fixture.tree.as_ptr().offset(),
+    );
+    let root = word(tree + 8)?;
+    let first_leaf = word(root)?;
+    let map = fixture.map.as_ptr().offset();
+    let slots = word(map + 8)? & !63;
+    Ok([
+        fixture.vec.as_ptr().offset(),
+        fixture.bytes.as_ptr().offset(),
+        queue,
+        word(queue + 8)?,
+        tree,
+        root,
+        first_leaf,
+        word(first_leaf)?,
+        map,
+        map + 64,
+        slots,
+        word(slots)? & !63,
+    ])
+}
+
+#[test]
+fn wrong_type_or_destroyed_collection_is_rejected() {
+    let ([station], _) = &mut stations();
+    let assert_rejected = |result: Result<()>| assert!(is_layout_mismatch(&result.unwrap_err()));
+    run(station, |tx| {
+        let fixture = create_fixture(tx)?;
+        let other = HeapVec::<u32>::from_ptr(Ptr::at(fixture.vec.as_ptr().offset()));
+        assert_rejected(other.len(tx).map(drop));
+        let other = HeapBTreeMap::<u64, u32>::from_ptr(Ptr::at(fixture.tree.as_ptr().offset()));
+        assert_rejected(other.get(tx, 2).map(drop));
+        let other = HeapQueue::<i64>::from_ptr(Ptr::at(fixture.queue.as_ptr().offset()));
+        assert_rejected(other.pop(tx).map(drop));
+        tx.set_root("vec", fixture.vec.as_ptr())?;
+        assert_rejected(tx.named::<HeapVec<i64>>("vec").map(drop));
+        fixture.vec.destroy(tx)?;
+        fixture.tree.destroy(tx)?;
+        fixture.queue.destroy(tx)?;
+        assert_rejected(fixture.vec.push(tx, 1).map(drop));
+        assert_rejected(fixture.tree.insert(tx, 1, 1).map(drop));
+        assert_rejected(fixture.queue.push(tx, 1));
+        Ok(())
+    });
+}
+
+#[test]
+fn null_handle_returns_an_error() {
+    let ([station], _) = &mut stations();
+    let error = station.transaction(|tx| HeapVec::<u64>::null().push(tx, 1));
+    assert!(matches!(error.unwrap_err().kind(), ErrorKind::Null));
+}
+
+#[test]
+fn cyclic_directory_is_reported_as_corrupt() {
+    let ([station], _) = &mut stations();
+    let result = station.transaction(|tx| {
+        let map = create_fixture(tx)?.map;
+        let root = *tx.get(Ptr::<u64>::at(map.as_ptr().offset() + 8))?;
+        let slots = Ptr::<[u64]>::slice_at(root & !63, 4096);
+        for link in [root, (root & !63) + 60] {
+            tx.get_mut(slots)?.fill(link);
+            assert!(is_corrupt(&map.get(tx, 1).unwrap_err()));
+            let last = map.iter(tx)?.last();
+            assert!(last.is_some_and(|last| is_corrupt(&last.unwrap_err())));
+        }
+        // Nodes of nothing but nodes of nothing.
+        let mut below = 0;
+        for _ in 0..9 {
+            let node = tx.alloc([below; 64])?;
+            below = node.offset() + 61;
+        }
+        tx.get_mut(slots)?.fill(below);
+        assert!(is_corrupt(&map.iter(tx)?.next().unwrap().unwrap_err()));
+        assert!(is_corrupt(&map.clear(tx).unwrap_err()));
+        Err::<(), _>(tx.abort("seen"))
+    });
+    assert!(is_success(result.unwrap_err().kind()));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(96))]
+
+    #[test]
+    fn corruption_causes_no_panic_or_hang(
+        corruptions in prop::collection::vec((0usize..12, 0u64..256, any::<u32>(), 0u32..6), 1..8)
+    ) {
+        let mut cluster = cluster(1);
+        let station = &mut cluster.stations()[0];
+        let fixture = run(station, create_fixture);
+        let offsets = run(station, |tx| structure_offsets(tx, fixture));
+        run(station, |tx| {
+            for &(target, at, value, mode) in &corruptions {
+                // Mostly in the first lines, where the links are.
+                let at = if at % 4 == 0 { at } else { at % 16 };
+                let word = tx.get_mut(Ptr::<u32>::at(offsets[target] + at * 4))?;
+                let other = offsets[value as usize % offsets.len()] as u32;
+                *word = match mode {
+                    0 => value,
+                    1 => value % 512,
+                    2 => *word ^ (1 << (value % 32)),
+                    // Links to other parts, and circles; as a directory has them, too.
+                    3 => other,
+                    4 => other + value / 16 % 58,
+                    _ => other + 60 + value / 16 % 4,
+                };
+            }
+            Ok(())
+        });
+        for kind in run_operations(station, fixture) {
+            prop_assert!(is_success(&kind) || matches!(
+                kind,
+                ErrorKind::Corrupt { .. } | ErrorKind::LayoutMismatch { .. }
+                    | ErrorKind::OutOfMemory { .. } | ErrorKind::TooLarge { .. }
+            ), "{kind}");
+        }
+    }
+}
+
+#[test]
+fn operations_succeed_without_corruption() {
+    let ([station], _) = &mut stations();
+    let fixture = run(station, create_fixture);
+    assert!(run_operations(station, fixture).iter().all(is_success));
+}

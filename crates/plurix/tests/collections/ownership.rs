@@ -1,0 +1,125 @@
+//! What maps own: keys with memory of their own, which is freed exactly once, whether a leaf of an
+//! ordered map has the key, an inner node, or both; and values that are collections.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+
+use plurix::collections::{HeapBTreeMap, HeapMap, HeapStr, HeapString, Key, OrderedKey, OwningMap};
+use plurix::{Ptr, Result, Transaction};
+use proptest::prelude::*;
+
+use super::{compare_with_model, in_new_heap, is_layout_mismatch, programs};
+
+/// A number in a block of its own.
+#[plurix::plain]
+struct Boxed(Ptr<u64>);
+
+impl Key for Boxed {
+    type Query<'q> = u64;
+    const OWNS_MEMORY: bool = true;
+
+    fn hash_of(query: u64) -> u64 {
+        query
+    }
+
+    fn hash(&self, tx: &Transaction<'_>) -> Result<u64> {
+        tx.get(self.0).copied()
+    }
+
+    fn matches(&self, tx: &Transaction<'_>, query: u64) -> Result<bool> {
+        Ok(*tx.get(self.0)? == query)
+    }
+
+    fn store(tx: &mut Transaction<'_>, query: u64) -> Result<Self> {
+        tx.alloc(query).map(Self)
+    }
+
+    fn release(self, tx: &mut Transaction<'_>) -> Result<()> {
+        // Whoever still reads it is found out.
+        tx.set(self.0, u64::MAX)?;
+        tx.free(self.0)
+    }
+}
+
+impl OrderedKey for Boxed {
+    fn compare(&self, tx: &Transaction<'_>, query: u64) -> Result<Ordering> {
+        Ok(tx.get(self.0)?.cmp(&query))
+    }
+}
+
+fn contents(tx: &Transaction<'_>, map: HeapBTreeMap<Boxed, u64>) -> Result<BTreeMap<u64, u64>> {
+    map.iter(tx)?
+        .map(|entry| {
+            let (key, value) = entry?;
+            Ok((*tx.get(key.0)?, *value))
+        })
+        .collect()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+
+    /// A step inserts or removes as many keys from one on.
+    #[test]
+    fn no_key_is_lost_or_freed_twice(
+        programs in programs((any::<bool>(), 0u64..2000, 1u64..400), 40),
+    ) {
+        type Map = HeapBTreeMap<Boxed, u64>;
+        let step = |tx: &mut Transaction<'_>, map: Map, model: &mut BTreeMap<u64, u64>, step: &_| {
+            let &(inserts, from, count) = step;
+            for key in from..from + count {
+                if inserts {
+                    assert_eq!(map.insert(tx, key, key + 1)?, model.insert(key, key + 1));
+                } else {
+                    assert_eq!(map.remove(tx, key)?, model.remove(&key));
+                }
+            }
+            Ok(())
+        };
+        compare_with_model(&programs, step, |tx, map, model| {
+            assert_eq!(&contents(tx, map)?, model);
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn an_owning_map_frees_its_values() {
+    in_new_heap(|tx| {
+        let shelves = OwningMap::<u32, OwningMap<HeapStr, HeapString>>::create(tx)?;
+        for shelf in 0..20 {
+            for book in ["the first", "the second", "the third"] {
+                let books = shelves.get_or_create(tx, shelf)?;
+                books.get_or_create(tx, book)?.set(tx, &book.repeat(50))?;
+                books.get_or_create(tx, book)?.push_str(tx, "!")?;
+            }
+        }
+        let seventh = shelves.get(tx, 7)?.unwrap();
+        let second = seventh.get(tx, "the second")?.unwrap();
+        assert_eq!(second.len(tx)?, 501);
+        assert!(seventh.remove(tx, "the second")? && !seventh.remove(tx, "the second")?);
+        assert!(
+            is_layout_mismatch(&second.len(tx).unwrap_err()),
+            "it is freed"
+        );
+        let mut left = 0;
+        for books in shelves.iter(tx)? {
+            left += books?.1.len(tx)?;
+        }
+        assert_eq!((left, shelves.len(tx)?), (59, 20));
+        shelves.get(tx, 3)?.unwrap().clear(tx)?;
+        assert!(shelves.get_or_create(tx, 3)?.is_empty(tx)?);
+        shelves.destroy(tx)
+    });
+}
+
+#[test]
+fn owning_map_cannot_be_opened_as_a_plain_map() {
+    in_new_heap(|tx| {
+        let map = tx.named::<OwningMap<u32, HeapString>>("notes")?;
+        let other = tx.named::<HeapMap<u32, HeapString>>("notes");
+        assert!(is_layout_mismatch(&other.unwrap_err()));
+        tx.remove_root("notes")?;
+        map.destroy(tx)
+    });
+}

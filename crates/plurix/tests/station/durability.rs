@@ -1,0 +1,62 @@
+//! Who needs a commit to be durable waits for the page server's disk, and for that alone.
+
+use std::time::Duration;
+
+use plurix::{Cluster, ClusterOptions, Durability, ErrorKind, Station};
+use plurix_wire::CommitNumber;
+
+use super::{run, stations, word};
+
+fn commit(station: &mut Station, value: u64) -> CommitNumber {
+    run(station, |tx| tx.set(word(0), value));
+    station.statistics().last_commit
+}
+
+#[test]
+fn memory_mode_commit_is_durable_after_wait_durable() {
+    let ([first, second], _) = &mut stations();
+    for value in 0..20 {
+        let number = commit(first, value);
+        // The one that waits need not be the one that has committed, nor have heard of it.
+        assert!(second.wait_durable(number, None).unwrap());
+        assert!(second.durable() >= number);
+    }
+    let newest = commit(first, 0);
+    assert!(first.durable() < newest, "nobody has asked");
+}
+
+#[test]
+fn stations_wait_for_durability_concurrently() {
+    let mut cluster = Cluster::local(4).unwrap();
+    std::thread::scope(|scope| {
+        for station in cluster.stations() {
+            scope.spawn(|| {
+                for value in 0..50 {
+                    let number = commit(station, value);
+                    assert!(station.wait_durable(number, None).unwrap());
+                }
+            });
+        }
+    });
+}
+
+#[test]
+fn durable_mode_commit_is_durable_when_acknowledged() {
+    let mut options = ClusterOptions::new(1);
+    options.server.durability = Durability::Durable;
+    let mut cluster = Cluster::start(options).unwrap();
+    let station = &mut cluster.stations()[0];
+    let number = commit(station, 1);
+    assert!(station.durable() >= number);
+    assert!(station.wait_durable(number, Some(Duration::ZERO)).unwrap());
+}
+
+#[test]
+fn waiting_for_a_nonexistent_commit_fails() {
+    let ([station], _) = &mut stations();
+    let number = CommitNumber(commit(station, 1).0 + 1);
+    let error = station.wait_durable(number, None).unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::NoSuchCommit(missing) if *missing == number));
+    commit(station, 2);
+    assert!(station.wait_durable(number, None).unwrap());
+}

@@ -1,0 +1,144 @@
+//! What a page server says to a peer of which the library knows nothing: one that is behind when it ends.
+
+use std::io::{ErrorKind, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use plurix::net::{Address, Credentials};
+use plurix::{Options, PageServer, ServerOptions, Station};
+use plurix_net::Connection;
+use plurix_net::handshake::{Client, connect};
+use plurix_wire::message::{
+    IncarnationTag, Join, PageRange, Request, SessionRejection, ToLeader, ToStation, Welcome,
+};
+use plurix_wire::{PageNumber, frame};
+use rustix::fd::AsFd;
+use rustix::net::Shutdown;
+use rustix::net::sockopt::set_socket_recv_buffer_size;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Pages of a fetch.
+const PAGES_PER_FETCH: u32 = 1024;
+const FETCHES: u32 = 4;
+
+#[test]
+fn shutdown_message_reaches_a_slow_peer_that_keeps_sending() {
+    let dir = tempfile::tempdir().unwrap();
+    let tcp = "127.0.0.1:0".parse().unwrap();
+    let mut options = ServerOptions::new(dir.path().join("heap"), tcp);
+    options.failure_timeout = TIMEOUT;
+    let server = PageServer::open(options).unwrap();
+    let (addresses, stop) = (server.addresses(), server.stop_handle());
+    let [unix, Address::Tcp(tcp)] = &addresses[..] else {
+        panic!("no Unix socket beside the port: {addresses:?}")
+    };
+    let server = std::thread::spawn(|| server.run());
+    let written = write_pages(unix);
+    // Not the loopback address, for which the Unix socket would be chosen.
+    let tcp = tcp.replace("127.0.0.1", "0.0.0.0").parse().unwrap();
+    let client = Client {
+        credentials: &Credentials::default(),
+        cluster: None,
+        shm_transport: false,
+        timeout: TIMEOUT,
+        read_only: false,
+    };
+    let (mut slow_peer, _) = connect(&tcp, &client).unwrap();
+    // The kernel would grow it up to some megabytes.
+    set_socket_recv_buffer_size(&slow_peer, 64 << 10).unwrap();
+    slow_peer.queue(&ToLeader::Join(Join::default())).unwrap();
+    let Some(ToStation::Welcome(welcome)) = next_message(&mut slow_peer) else {
+        panic!("it was not let in")
+    };
+    for range in written {
+        let snapshot = welcome.through;
+        let fetch = request(
+            &welcome,
+            Request::Fetch {
+                range,
+                snapshot,
+                allow_follower_read: false,
+            },
+        );
+        slow_peer.queue(&fetch).unwrap();
+    }
+    assert!(slow_peer.flush().unwrap());
+    while !is_backlogged(unix) {
+        std::thread::yield_now();
+    }
+    let send_socket = slow_peer.as_fd().try_clone_to_owned().unwrap();
+    let heartbeat = request(&welcome, Request::Heartbeat);
+    let sender =
+        std::thread::spawn(move || send_repeatedly(TcpStream::from(send_socket), &heartbeat));
+    stop.stop();
+    let mut last = None;
+    while let Some(message) = next_message(&mut slow_peer) {
+        last = Some(message);
+    }
+    assert_eq!(
+        last,
+        Some(ToStation::Rejected(SessionRejection::ShuttingDown))
+    );
+    // The server may have closed it altogether.
+    let _ = rustix::net::shutdown(&slow_peer, Shutdown::Both);
+    sender.join().unwrap();
+    server.join().unwrap().unwrap();
+}
+
+/// Fills pages, so that they cost something to send; returns which.
+fn write_pages(address: &Address) -> Vec<PageRange> {
+    let mut station = Station::join(address, Options::default()).unwrap();
+    let bytes = vec![7u8; (PAGES_PER_FETCH * 4096) as usize];
+    let mut write = || {
+        let written = station.transaction(|tx| tx.alloc_slice_from(&bytes));
+        let first = PageNumber((written.unwrap().offset() / 4096) as u32);
+        let count = PAGES_PER_FETCH;
+        PageRange { first, count }
+    };
+    (0..FETCHES).map(|_| write()).collect()
+}
+
+fn request(welcome: &Welcome, request: Request) -> ToLeader {
+    ToLeader::Request(
+        IncarnationTag::new(welcome.incarnation, welcome.generation),
+        request,
+    )
+}
+
+/// Whether all fetches were heard, and the answers do not fit the socket.
+fn is_backlogged(address: &Address) -> bool {
+    let status = plurix::status(address, None).unwrap();
+    let all_received = status.fetches >= u64::from(FETCHES * PAGES_PER_FETCH);
+    all_received && status.stations.iter().any(|s| s.backlog_bytes > 0)
+}
+
+/// Says the same for as long as the socket takes it.
+fn send_repeatedly(mut socket: TcpStream, message: &ToLeader) {
+    let mut frame = Vec::new();
+    frame::encode(message, &mut frame).unwrap();
+    let mut rest = &frame[..];
+    loop {
+        match socket.write(rest) {
+            Ok(count) if count < rest.len() => rest = &rest[count..],
+            Ok(_) => rest = &frame,
+            Err(error) if error.kind() == ErrorKind::WouldBlock => std::thread::yield_now(),
+            Err(_) => return,
+        }
+    }
+}
+
+/// The next message; `None` when the connection has ended.
+fn next_message(connection: &mut Connection) -> Option<ToStation> {
+    let mut is_closed = connection.flush().is_err();
+    loop {
+        if let Some(message) = connection.next().unwrap() {
+            return Some(message);
+        }
+        if is_closed {
+            return None;
+        }
+        connection.wait(TIMEOUT).unwrap();
+        is_closed = connection.receive().is_err();
+    }
+}

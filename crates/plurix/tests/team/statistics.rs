@@ -1,0 +1,137 @@
+//! What a team tells of itself while it works and at its end, as an observer reads it.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use plurix::team::{
+    self, Phase, Program, Region, Report, Setup, TeamError, TeamOptions, TeamStatistics, Worker,
+};
+use plurix::{Cluster, ErrorKind, Options, Ptr, Result, Station, Transaction};
+
+use super::{FloatReduction, on_each_station};
+
+/// Where all have waited for the observer, and in which phase they end.
+const OBSERVED_PHASE: u64 = 5;
+const LAST_PHASE: u64 = 7;
+const LEN: usize = 40_000;
+
+/// Each worker writes its part and reads its neighbour's, and the first waits in one phase until the
+/// heap says that all stations have come there.
+struct Observed {
+    observer: Mutex<Station>,
+    progress: Ptr<u64>,
+}
+
+fn read_statistics(observer: &mut Station) -> Result<Option<TeamStatistics>> {
+    observer.latest()?;
+    observer.transaction(|tx| team::statistics(tx, "watched"))
+}
+
+impl Program for Observed {
+    type Data = Region<u64>;
+    type Output = u64;
+
+    fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Region<u64>> {
+        setup.region(LEN)
+    }
+
+    fn phase(
+        &self,
+        worker: &mut Worker<'_>,
+        numbers: &Region<u64>,
+        phase: u64,
+    ) -> Result<Phase<u64>> {
+        if phase.is_multiple_of(2) {
+            worker.write(*numbers, worker.chunk(LEN))?.fill(phase);
+        } else {
+            let all = worker.read(*numbers, 0..LEN)?;
+            assert!(all.iter().all(|number| *number == phase - 1));
+        }
+        if phase == OBSERVED_PHASE && worker.index() == 0 {
+            let mut observer = self.observer.lock().unwrap();
+            let all_arrived = |team: &TeamStatistics| {
+                let mut samples = team.stations.iter().map(|station| station.sample);
+                samples.all(|sample| sample.is_some_and(|sample| sample.phases == phase))
+            };
+            while !read_statistics(&mut observer)?.is_some_and(|team| all_arrived(&team)) {}
+            while observer.transaction(|tx| Ok(*tx.get(self.progress)?))? < phase {
+                observer.latest()?;
+            }
+        }
+        Ok(match phase {
+            LAST_PHASE => Phase::Done(phase),
+            _ => Phase::Continue,
+        })
+    }
+}
+
+#[test]
+fn team_publishes_progress_statistics_and_results() {
+    let cluster = Cluster::local(0).unwrap();
+    let mut observer = cluster.join().unwrap();
+    let none = observer.transaction(|tx| Ok((team::names(tx)?, team::statistics(tx, "watched")?)));
+    assert_eq!(none.unwrap(), (Vec::new(), None));
+    let pointers = observer.transaction(|tx| Ok([tx.alloc(0_u64)?, tx.alloc(0_u64)?]));
+    let [progress, results] = pointers.unwrap();
+    let program = Observed {
+        observer: Mutex::new(observer),
+        progress,
+    };
+    let mut options = TeamOptions::new("watched").stations(2).workers(2);
+    options.progress = Some(progress);
+    options.retain = true;
+    let address = cluster.address();
+    let mut reports = on_each_station(&options, || {
+        let mut station = Station::join(address, Options::default()).unwrap();
+        let finish = |tx: &mut Transaction<'_>, report: &Report<u64>| {
+            *tx.get_mut(results)? += report.outputs.iter().sum::<u64>();
+            Ok(())
+        };
+        station
+            .run_team_and_finish(&options, &program, finish)
+            .unwrap()
+    });
+    reports.sort_by_key(|report| report.rank);
+
+    let mut observer = program.observer.into_inner().unwrap();
+    let team = read_statistics(&mut observer).unwrap().unwrap();
+    let (names, sum) = observer
+        .transaction(|tx| Ok((team::names(tx)?, *tx.get(results)?)))
+        .unwrap();
+    assert_eq!((names, sum), (vec!["watched".to_owned()], 4 * LAST_PHASE));
+    assert!(team.is_over);
+    assert_eq!(team.stations.len(), 2);
+    for (station, report) in team.stations.iter().zip(&reports) {
+        let sample = station.sample.unwrap();
+        assert_eq!(station.rank, report.rank);
+        assert_eq!((sample.phases, sample.workers), (LAST_PHASE + 1, 2));
+        let (counts, reported) = (sample.counts, report.counts);
+        assert_eq!(counts.faults, reported.faults);
+        assert_eq!(counts.fetches, reported.fetches);
+        assert_eq!(
+            (counts.pages, counts.write_notices),
+            (reported.pages, reported.write_notices)
+        );
+        assert!(
+            counts.pages >= counts.fetches && counts.fetches > 0,
+            "{counts:?}"
+        );
+        assert!(counts.write_notices > 0, "{counts:?}");
+        assert_eq!(sample.waited, report.waited.iter().sum::<Duration>());
+        assert_eq!(Some(sample.waited_min), report.waited.iter().min().copied());
+        assert_eq!(Some(sample.waited_max), report.waited.iter().max().copied());
+        // In each part of the time somebody has computed at least as long as whoever has most in all.
+        assert!(
+            sample.busiest + sample.waited_min >= sample.elapsed,
+            "{sample:?}"
+        );
+        assert!(sample.busiest <= sample.elapsed, "{sample:?}");
+    }
+
+    // Who comes too late learns that.
+    let late = team::run(address, Options::default(), &options, &FloatReduction);
+    let error = late.unwrap_err();
+    let is_finished =
+        matches!(error.kind(), ErrorKind::Team(cause) if matches!(**cause, TeamError::Finished));
+    assert!(is_finished, "{error}");
+}

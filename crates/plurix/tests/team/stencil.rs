@@ -1,0 +1,244 @@
+//! A computation of which each phase needs what all have written in the one before: as far as a plain loop
+//! comes, whoever is lost meanwhile, and wherever a team goes on from.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use plurix::net::keys::{Authority, Machine};
+use plurix::net::{Address, Credentials};
+use plurix::team::{
+    CheckpointPolicy, Mechanism, Phase, Placement, Program, Region, RegionOptions, Setup,
+    TeamOptions, Worker,
+};
+use plurix::{
+    CheckpointStrategy, Cluster, ErrorKind, Interrupt, Options, PageServer, Result, ServerOptions,
+    Station,
+};
+
+use super::{on_each_station, outputs, team, variants};
+
+const LEN: usize = 6000;
+const PHASES: u64 = 24;
+/// The phase in which a station is lost, the first time.
+const FAILURE_PHASE: u64 = 15;
+const COUNTER: u32 = 1;
+const FLAG: u32 = 2;
+
+/// What all stations of all lives share.
+#[derive(Default)]
+struct Observer {
+    has_failed: AtomicBool,
+    /// The phases in which a life began.
+    start_phases: Mutex<Vec<u64>>,
+}
+
+/// Computes numbers from their neighbours, from one region to the other, and counts.
+#[derive(Default)]
+struct Stencil<'a> {
+    /// With what ends this station.
+    observer: Option<(&'a Observer, Interrupt)>,
+    placement: Option<Placement>,
+    has_started: AtomicBool,
+}
+
+/// What is at `at` after a phase.
+fn next_value(old: &[u64], at: usize, phase: u64) -> u64 {
+    let (left, right) = (old[(at + LEN - 1) % LEN], old[(at + 1) % LEN]);
+    (left.wrapping_mul(3) ^ right).wrapping_add(at as u64 + phase)
+}
+
+fn digest(numbers: &[u64]) -> u64 {
+    let numbers = numbers.iter();
+    numbers.fold(7, |sum: u64, number| sum.rotate_left(5) ^ number)
+}
+
+/// What each of so many workers ends with.
+fn expected(workers: usize) -> [u64; 2] {
+    let advance = |old: Vec<u64>, phase| (0..LEN).map(|at| next_value(&old, at, phase)).collect();
+    let numbers = (0..PHASES).fold(vec![0; LEN], advance);
+    let counted = workers as u64 * PHASES * (PHASES + 1) / 2;
+    [digest(&numbers), counted]
+}
+
+impl Stencil<'_> {
+    fn record_and_inject_failure(&self, worker: &mut Worker<'_>, phase: u64) -> Result<()> {
+        let Some((observer, interrupt)) = &self.observer else {
+            return Ok(());
+        };
+        if worker.index() == 0 && !self.has_started.swap(true, Ordering::Relaxed) {
+            observer.start_phases.lock().unwrap().push(phase);
+        }
+        let had_failed = observer.has_failed.load(Ordering::Relaxed);
+        if phase == FAILURE_PHASE && worker.reduce(u64::from(had_failed), u64::max)? == 0 {
+            if worker.index() == 0 {
+                observer.has_failed.store(true, Ordering::Relaxed);
+                interrupt.interrupt();
+            }
+            loop {
+                worker.barrier()?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Program for Stencil<'_> {
+    type Data = [Region<u64>; 2];
+    type Output = [u64; 2];
+
+    fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<[Region<u64>; 2]> {
+        let mut options = RegionOptions::default();
+        options.placement = self.placement.unwrap_or(options.placement);
+        let first = setup.region_with(LEN, &options)?;
+        options.block_size = 16 << 10;
+        Ok([first, setup.region_with(LEN, &options)?])
+    }
+
+    fn phase(
+        &self,
+        worker: &mut Worker<'_>,
+        data: &[Region<u64>; 2],
+        phase: u64,
+    ) -> Result<Phase<[u64; 2]>> {
+        self.record_and_inject_failure(worker, phase)?;
+        let chunk = worker.chunk(LEN);
+        let (old, new) = (data[phase as usize % 2], data[(phase as usize + 1) % 2]);
+        {
+            let from = worker.read(old, 0..LEN)?;
+            let mut to = worker.write(new, chunk.clone())?;
+            let cells = to.iter_mut().zip(chunk);
+            cells.for_each(|(cell, at)| *cell = next_value(&from, at, phase));
+        }
+        worker.fetch_add(COUNTER, phase + 1)?;
+        if worker.index() == 0 {
+            worker.set_flag(FLAG, phase + 1)?;
+        }
+        // All have heard of the phases before, in whichever life.
+        worker.wait_flag(FLAG, phase)?;
+        if phase + 1 < PHASES {
+            return Ok(Phase::Continue);
+        }
+        worker.barrier()?;
+        let sum = digest(&worker.read(new, 0..LEN)?);
+        Ok(Phase::Done([sum, worker.fetch_add(COUNTER, 0)?]))
+    }
+}
+
+#[test]
+fn stencil_matches_sequential_result() {
+    let cluster = Cluster::local(0).unwrap();
+    let placements = [
+        Placement::FirstTouch,
+        Placement::Block,
+        Placement::Cyclic(1),
+    ];
+    for (variant, placement) in variants().into_iter().zip(placements.into_iter().cycle()) {
+        let program = Stencil {
+            placement: Some(placement),
+            ..Stencil::default()
+        };
+        let found = outputs(cluster.address(), &team("ladder", variant), &program);
+        let workers = usize::from(variant.0 * variant.1);
+        assert_eq!(found, vec![expected(workers); workers], "{variant:?}");
+    }
+}
+
+#[test]
+fn team_restarts_or_resumes_from_checkpoint_after_failure() {
+    use CheckpointStrategy::{Blocking, NonBlocking};
+    use Mechanism::{Mprotect, Userfault};
+    use Placement::{Block, Cyclic, FirstTouch};
+    for (stations, workers, strategy, mechanism, placement) in [
+        (3, 1, None, Userfault, FirstTouch),
+        (1, 1, Some(Blocking), Userfault, FirstTouch),
+        (2, 2, Some(Blocking), Userfault, Block),
+        (3, 1, Some(NonBlocking), Userfault, FirstTouch),
+        (2, 1, Some(NonBlocking), Userfault, Cyclic(1)),
+        (2, 2, Some(Blocking), Mprotect, FirstTouch),
+        (3, 2, Some(NonBlocking), Mprotect, Cyclic(2)),
+    ] {
+        let case = format!("{stations} {workers} {strategy:?} {mechanism} {placement:?}");
+        let mut cluster = Cluster::local(1).unwrap();
+        let progress = cluster.stations()[0].transaction(|tx| tx.alloc(0_u64));
+        let mut options = team("lost", (stations, workers, true, mechanism));
+        options.progress = Some(progress.unwrap());
+        options.checkpoints =
+            strategy.map(|kind| CheckpointPolicy::every(Duration::ZERO).strategy(kind));
+        let (observer, address) = (Observer::default(), cluster.address());
+        let run_station = || {
+            let mut station = Station::join(address, Options::default())?;
+            let program = Stencil {
+                observer: Some((&observer, station.interrupt_handle())),
+                placement: Some(placement),
+                has_started: AtomicBool::default(),
+            };
+            station.run_team(&options, &program)
+        };
+        let reports = on_each_station(&options, || match run_station() {
+            Err(error) if matches!(error.kind(), ErrorKind::Interrupted) => run_station().unwrap(),
+            result => result.unwrap(),
+        });
+        let expected = expected(usize::from(stations * workers));
+        for report in &reports {
+            assert!(report.outputs.iter().all(|o| *o == expected), "{case}");
+        }
+        let mut restarts: Vec<_> = reports.iter().map(|report| report.restarts).collect();
+        restarts.sort_unstable();
+        assert_eq!(restarts.remove(0), 0, "{case}: the successor");
+        assert!(restarts.iter().all(|count| *count == 1), "{case}");
+        let has_checkpoints = reports.iter().any(|report| report.checkpoints > 0);
+        assert_eq!(has_checkpoints, strategy.is_some(), "{case}");
+
+        let start_phases = observer.start_phases.into_inner().unwrap();
+        assert_eq!(
+            (start_phases[0], start_phases.len()),
+            (0, 2),
+            "{case}: {start_phases:?}"
+        );
+        match strategy {
+            None => assert_eq!(start_phases[1], 0, "{case}"),
+            Some(Blocking) => assert_eq!(
+                start_phases[1], FAILURE_PHASE,
+                "{case}: each phase ends with a line"
+            ),
+            Some(_) => assert!(start_phases[1] <= FAILURE_PHASE, "{case}"),
+        }
+    }
+}
+
+#[test]
+fn team_runs_over_tls_and_rejects_unauthenticated_stations() {
+    let dir = tempfile::tempdir().unwrap();
+    let authority = Authority::init(&dir.path().join("authority"), 10, false).unwrap();
+    // Not the address of the loopback, beside which there is a Unix socket; it leads to this machine.
+    let machine = Machine {
+        name: "here".to_owned(),
+        hosts: vec!["0.0.0.0".to_owned(), "127.0.0.1".to_owned()],
+        days: 10,
+    };
+    let keys = dir.path().join("keys");
+    authority.issue(&machine, &keys, false).unwrap();
+    let keys = Credentials::from_dir(&keys).unwrap();
+    let mut server = ServerOptions::new(dir.path().join("heap"), "127.0.0.1:0".parse().unwrap());
+    server.credentials = keys.clone();
+    let server = PageServer::open(server).unwrap();
+    let (addresses, stop) = (server.addresses(), server.stop_handle());
+    let server = std::thread::spawn(move || server.run());
+    let address = addresses.last().unwrap().to_string();
+    let address: Address = address.replace("127.0.0.1", "0.0.0.0").parse().unwrap();
+    let mut team = TeamOptions::new("keys").stations(3);
+    // By themselves, they would meet at Unix sockets.
+    team.listen = Some("127.0.0.1:0".parse().unwrap());
+    let run = |credentials: &Credentials| {
+        let mut options = Options::default();
+        options.credentials = credentials.clone();
+        plurix::team::run(&address, options, &team, &Stencil::default())
+    };
+    run(&Credentials::default()).unwrap_err();
+    for report in on_each_station(&team, || run(&keys)) {
+        assert_eq!(report.unwrap().outputs, [expected(3)]);
+    }
+    stop.stop();
+    server.join().unwrap().unwrap();
+}

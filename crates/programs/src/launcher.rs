@@ -1,0 +1,496 @@
+//! A station as the host of programs: it claims seats that nobody has, and keeps a process running for each.
+//!
+//! ```text
+//!   look ──► a slot is free ──► claimed ──► supervisor: runs and restarts the worker process
+//!     ▲                                        │
+//!     └── the job has ended: kill the worker ◄─┴──► it cannot be restarted: the job fails
+//! ```
+//!
+//! Stations claim free slots without coordination. Each one raises its [quota] the longer a slot
+//! stays free, which spreads the workers evenly and moves a lost station's workers within 0.3 s.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::{Duration, Instant};
+
+use plurix::net::{Address, Credentials};
+use plurix::team::job::{self, environment};
+use plurix::{ErrorKind, Incarnation, Result, Station};
+use rustix::fs::{MemfdFlags, memfd_create};
+use tracing::warn;
+
+use crate::collector::Collector;
+use crate::record::{Record, record};
+use crate::rust_job::Capture;
+use crate::submit::Invocation;
+use crate::supervisor::{Channel, Exit, Supervisor};
+use crate::{EXIT_EXCLUDED, JobExit, catalog, finish, slots};
+
+/// Time from the loss of a station until the others claim their share of its slots rounded down,
+/// rounded up, and all of them. The first delay lets a restarted station take its slots back.
+const TAKEOVER_DELAYS_MS: [u128; 3] = [150, 200, 300];
+/// The same for a new job, whose stations may still be starting.
+const START_DELAYS_MS: [u128; 3] = [50, 100, 500];
+/// A station that was excluded from a job claims one of its slots again only if the slot has been
+/// free for this long, which means that no other station is left.
+const EXCLUDED_DELAY: Duration = Duration::from_secs(5);
+/// Interval between two calls of [`Launcher::poll`] while a deadline is running, and otherwise.
+const BUSY_PERIOD: Duration = Duration::from_millis(10);
+const IDLE_PERIOD: Duration = Duration::from_millis(100);
+
+/// What the processes of programs need to know.
+#[derive(Debug, Clone)]
+pub struct LauncherOptions {
+    /// Where the page server is.
+    pub address: Address,
+    /// What protects their connections, as [`environment`] names it.
+    pub security_env: Vec<(&'static str, OsString)>,
+    /// The same for the station's own additional sessions.
+    pub credentials: Credentials,
+}
+
+/// See the module's text. When it is dropped its processes end.
+#[derive(Debug)]
+pub struct Launcher {
+    options: LauncherOptions,
+    running: BTreeMap<(u64, usize), Arc<Supervisor>>,
+    /// Since when this station has seen a program lack somebody.
+    understaffed_since: BTreeMap<u64, Instant>,
+    /// Jobs from which this host was excluded because it cannot reach another of their hosts.
+    excluded: BTreeSet<u64>,
+    files: BTreeMap<u64, Arc<Executable>>,
+    events: Sender<WorkerExit>,
+    exits: Receiver<WorkerExit>,
+    collector: Collector,
+}
+
+/// A worker process has exited and will not be restarted on this host.
+#[derive(Debug)]
+struct WorkerExit {
+    /// The incarnation of this station that claimed the slot.
+    owner: Incarnation,
+    number: u64,
+    exit: Exit,
+}
+
+/// A program's file and its texts, on this machine.
+#[derive(Debug)]
+struct Executable {
+    invocation: Invocation,
+    path: PathBuf,
+    /// The open file that `path` refers to.
+    _file: Option<OwnedFd>,
+    input: Option<File>,
+    /// `None` for a C job.
+    rust: Option<job::Settings>,
+}
+
+impl Launcher {
+    /// That of a station that has no programs yet.
+    #[must_use]
+    pub fn new(mut options: LauncherOptions) -> Self {
+        // Workers run in the job's directory, not in the station's.
+        options.address = options.address.absolute();
+        let (events, exits) = channel();
+        Self {
+            options,
+            running: BTreeMap::new(),
+            understaffed_since: BTreeMap::new(),
+            excluded: BTreeSet::new(),
+            files: BTreeMap::new(),
+            events,
+            exits,
+            collector: Collector::default(),
+        }
+    }
+
+    /// Looks what programs need; to be called now and then, by a station that hears of changes meanwhile.
+    /// Returns a warning for the operator, if there is one.
+    pub fn poll(&mut self, station: &mut Station) -> Result<Option<String>> {
+        while let Ok(event) = self.exits.try_recv() {
+            self.handle_exit(station, event)?;
+        }
+        let running = station.transaction(|tx| {
+            let mut running = Vec::new();
+            for number in catalog::active(tx)? {
+                if let Some(at) = record(tx, number)?
+                    && tx.get(at)?.is_running()
+                {
+                    running.push(*tx.get(at)?);
+                }
+            }
+            Ok(running)
+        })?;
+        self.stop_stale_workers(station, &running);
+        for record in &running {
+            self.claim_slots(station, record)?;
+            self.check_workers(station, record.number)?;
+        }
+        self.collector.poll(station, &self.options)
+    }
+
+    /// Ends the job of a worker that is not restarted, or leaves the job to other hosts.
+    fn handle_exit(&mut self, station: &mut Station, event: WorkerExit) -> Result<()> {
+        let WorkerExit {
+            owner,
+            number,
+            exit,
+        } = event;
+        if let (EXIT_EXCLUDED, Some(text)) = (exit.code, &exit.failure) {
+            if self.excluded.insert(number) {
+                warn!(target: "plurix::progress", "job {number}: {text}");
+            }
+            // `stop_stale_workers` then kills the remaining workers of the job on this host.
+            return station.transaction(|tx| {
+                if let Some(at) = record(tx, number)? {
+                    let claims = tx.get_mut(at)?.claims.iter_mut();
+                    claims
+                        .filter(|claim| **claim == owner.0)
+                        .for_each(|claim| *claim = 0);
+                }
+                Ok(())
+            });
+        }
+        let job_exit = JobExit {
+            observer: owner,
+            exit_code: exit.code,
+            failure: exit.failure.as_deref(),
+            output_tail: &exit.output_tail,
+        };
+        match finish(station, number, &job_exit) {
+            // The worker failed while this host was cut off, and the job has continued elsewhere.
+            Err(error) if matches!(error.kind(), ErrorKind::Team(_)) => Ok(()),
+            finished => finished.map(drop),
+        }
+    }
+
+    /// The longest time until the next call of [`poll`](Self::poll).
+    #[must_use]
+    pub fn poll_interval(&self) -> Duration {
+        let is_failing = self.running.values().any(|worker| worker.is_failing());
+        if is_failing || !self.understaffed_since.is_empty() {
+            BUSY_PERIOD
+        } else {
+            IDLE_PERIOD
+        }
+    }
+
+    /// This station's workers of a job, with their slots.
+    fn workers(&self, number: u64) -> impl Iterator<Item = (usize, &Supervisor)> {
+        let workers = self.running.range((number, 0)..(number + 1, 0));
+        workers.map(|((_, slot_index), worker)| (*slot_index, &**worker))
+    }
+
+    /// Passes the cluster's view of each worker to its supervisor, and publishes its waits.
+    fn check_workers(&self, station: &mut Station, number: u64) -> Result<()> {
+        for (slot_index, worker) in self.workers(number) {
+            let found = station.transaction(|tx| {
+                let slot = slots::slots(tx, number)?.get(slot_index);
+                let Some((at, slot)) = record(tx, number)?.zip(slot) else {
+                    return Ok(None);
+                };
+                let progress = *tx.get(tx.get(at)?.progress)?;
+                Ok(Some((
+                    progress,
+                    slots::session(tx, number, slot_index)?,
+                    slot.note(tx)?,
+                )))
+            })?;
+            let Some((progress, session, published)) = found else {
+                continue;
+            };
+            let mut note = worker.check(progress, session).unwrap_or_default();
+            slots::truncate(&mut note);
+            if note != published {
+                station.transaction(|tx| match slots::slot(tx, number, slot_index)? {
+                    Some(slot) => slots::set_note(tx, slot, &note),
+                    None => Ok(()),
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends processes of programs that have ended, and those whose seats others have.
+    fn stop_stale_workers(&mut self, station: &Station, running: &[Record]) {
+        let incarnation = station.incarnation().0;
+        self.running.retain(|(number, slot_index), supervisor| {
+            let record = running.iter().find(|record| record.number == *number);
+            let is_ours = record.is_some_and(|record| record.claims[*slot_index] == incarnation);
+            if !is_ours {
+                supervisor.stop();
+            }
+            is_ours
+        });
+        let is_known = |number: &u64| running.iter().any(|record| record.number == *number);
+        self.files.retain(|number, _| is_known(number));
+        self.excluded.retain(is_known);
+        self.understaffed_since.retain(|number, _| is_known(number));
+    }
+
+    /// Claims free slots of a job up to this station's quota, and starts their workers.
+    fn claim_slots(&mut self, station: &mut Station, record: &Record) -> Result<()> {
+        let number = record.number;
+        let free = station.transaction(|tx| Ok(record.free_slots(tx)))?;
+        let Some(first) = free.first() else {
+            self.understaffed_since.remove(&number);
+            return Ok(());
+        };
+        let delays = match record.claims[*first] {
+            0 => START_DELAYS_MS,
+            _ => TAKEOVER_DELAYS_MS,
+        };
+        let since = *self
+            .understaffed_since
+            .entry(number)
+            .or_insert_with(Instant::now);
+        if self.excluded.contains(&number) && since.elapsed() < EXCLUDED_DELAY {
+            return Ok(());
+        }
+        let quota = quota(
+            record.workers as usize,
+            station.members(),
+            since.elapsed(),
+            delays,
+        );
+        let wanted = quota.saturating_sub(self.workers(number).count());
+        let claimed = station.transaction(|tx| {
+            let Some(at) = crate::record::record(tx, number)? else {
+                return Ok(Vec::new());
+            };
+            let mut claimed = Vec::new();
+            for slot_index in tx.get(at)?.free_slots(tx).into_iter().take(wanted) {
+                if let Some(slot) = slots::slot(tx, number, slot_index)? {
+                    tx.get_mut(slot)?.pid = 0;
+                    job::State::set_session(tx, number, slot_index, job::Session::default())?;
+                    tx.get_mut(at)?.claims[slot_index] = tx.incarnation().0;
+                    claimed.push(slot_index);
+                }
+            }
+            Ok(claimed)
+        })?;
+        for slot_index in claimed {
+            self.spawn_worker(station, record, slot_index)?;
+        }
+        Ok(())
+    }
+
+    /// Keeps a process running for a seat, by a thread of its own.
+    fn spawn_worker(
+        &mut self,
+        station: &mut Station,
+        record: &Record,
+        slot_index: usize,
+    ) -> Result<()> {
+        let number = record.number;
+        let file = match self.files.get(&number) {
+            Some(file) => Arc::clone(file),
+            None => {
+                let file = Arc::new(Executable::load(station, record)?);
+                // Once the job has ended, its executable may be freed while it is being read.
+                let is_running = |tx: &mut plurix::Transaction<'_>| {
+                    let at = crate::record::record(tx, number)?;
+                    at.map_or(Ok(false), |at| Ok(tx.get(at)?.is_running()))
+                };
+                if !station.transaction(is_running)? {
+                    return Ok(());
+                }
+                self.files.insert(number, Arc::clone(&file));
+                file
+            }
+        };
+        let supervisor = Arc::new(Supervisor::default());
+        self.running
+            .insert((number, slot_index), Arc::clone(&supervisor));
+        let (options, events) = (self.options.clone(), self.events.clone());
+        let owner = station.incarnation();
+        let supervise = move || {
+            let start = || {
+                file.start(&options, (number, slot_index)).map_err(|error| {
+                    io::Error::other(format!(
+                        "cannot run {}: {error}",
+                        file.invocation.path.display()
+                    ))
+                })
+            };
+            if let Some(mut exit) = supervisor.run(start) {
+                exit.failure = exit
+                    .failure
+                    .map(|text| format!("worker {slot_index}: {text}"));
+                // Without a host there is nobody to tell.
+                let _ = events.send(WorkerExit {
+                    owner,
+                    number,
+                    exit,
+                });
+            }
+        };
+        let thread = std::thread::Builder::new().name(format!("program-{number}"));
+        if let Err(error) = thread.spawn(supervise) {
+            let exit = Exit::failed(1, format!("cannot start a thread: {error}"));
+            let _ = self.events.send(WorkerExit {
+                owner,
+                number,
+                exit,
+            });
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Launcher {
+    fn drop(&mut self) {
+        self.running
+            .values()
+            .for_each(|supervisor| supervisor.stop());
+    }
+}
+
+/// Maximum number of a job's `seats` that one of `stations` holds after a slot was `free_for` so
+/// long. The last stage covers stations that are busy or run no jobs.
+fn quota(slots: usize, stations: usize, free_for: Duration, delays_ms: [u128; 3]) -> usize {
+    let stations = stations.max(1);
+    let stages = [
+        1,
+        (slots / stations).max(1),
+        slots.div_ceil(stations),
+        slots,
+    ];
+    let passed = delays_ms.iter().filter(|ms| free_for.as_millis() >= **ms);
+    stages[passed.count()]
+}
+
+impl Executable {
+    /// Finds the file where it was when it was submitted, or else brings it from the heap.
+    fn load(station: &mut Station, record: &Record) -> Result<Self> {
+        let mut read = |from| -> Result<Vec<u8>> {
+            Ok(station
+                .read_chunks(from)
+                .collect::<Result<Vec<_>>>()?
+                .concat())
+        };
+        let invocation = Invocation::decode(&read(record.invocation)?);
+        let input = match record.input.is_null() {
+            true => None,
+            false => memory_file("plurix-input", &read(record.input)?).ok(),
+        };
+        let is_same = |mut file: &File| {
+            let mut bytes = Vec::new();
+            file.read_to_end(&mut bytes).is_ok()
+                && bytes.len() == record.executable.len()
+                && u64::from(crc32fast::hash(&bytes)) == record.executable_crc
+        };
+        // The file stays open, so that a restarted worker never runs a rebuilt executable.
+        let file = match File::open(&invocation.path).ok().filter(is_same) {
+            Some(file) => Some(file.into()),
+            None => memory_file("plurix-program", &read(record.executable)?).ok(),
+        };
+        let is_rust =
+            station.transaction(|tx| Ok(job::State::find(tx, record.number)?.is_some()))?;
+        Ok(Self {
+            path: file
+                .as_ref()
+                .map_or_else(|| invocation.path.clone().into(), path_of),
+            invocation,
+            _file: file,
+            input: input.map(File::from),
+            rust: is_rust.then(|| record.rust_settings()),
+        })
+    }
+
+    /// Starts a worker process.
+    fn start(
+        &self,
+        options: &LauncherOptions,
+        (number, slot_index): (u64, usize),
+    ) -> io::Result<(Child, Channel)> {
+        use environment::{JOB, JOIN, PARENT, SLOT};
+        let input = match &self.input {
+            // Opened anew, so that each process reads it from the beginning.
+            Some(input) => File::open(path_of(input))?.into(),
+            None => Stdio::null(),
+        };
+        let mut command = Command::new(&self.path);
+        command
+            .arg0(&self.invocation.name)
+            .args(&self.invocation.arguments)
+            .env_clear()
+            .stdin(input)
+            .process_group(0);
+        for text in &self.invocation.environment {
+            let bytes = text.as_bytes();
+            let end = bytes
+                .iter()
+                .position(|byte| *byte == b'=')
+                .unwrap_or(bytes.len());
+            let value = bytes.get(end + 1..).unwrap_or_default();
+            command.env(
+                std::ffi::OsStr::from_bytes(&bytes[..end]),
+                std::ffi::OsStr::from_bytes(value),
+            );
+        }
+        command
+            .envs(
+                options
+                    .security_env
+                    .iter()
+                    .map(|(name, value)| (name, value)),
+            )
+            .env(JOIN, options.address.to_string())
+            .env(JOB, number.to_string())
+            .env(SLOT, slot_index.to_string())
+            .env(PARENT, std::process::id().to_string());
+        let directory = Path::new(&self.invocation.directory);
+        let directory = match directory.is_dir() {
+            true => directory.to_owned(),
+            false => std::env::temp_dir(),
+        };
+        command.current_dir(directory);
+        let channel = if let Some(settings) = &self.rust {
+            command.env(environment::TEAM, settings.to_string());
+            Channel::Files(Capture::attach(&mut command)?)
+        } else {
+            let (reader, writer) = io::pipe()?;
+            command.stdout(writer.try_clone()?).stderr(writer);
+            Channel::Pipe(reader)
+        };
+        Ok((command.spawn()?, channel))
+    }
+}
+
+/// A file of these bytes that is nowhere but in memory.
+fn memory_file(name: &str, bytes: &[u8]) -> io::Result<OwnedFd> {
+    let file = memfd_create(name, MemfdFlags::CLOEXEC)?;
+    File::from(file.try_clone()?).write_all(bytes)?;
+    Ok(file)
+}
+
+/// Where others of this machine, too, find an open file.
+pub(crate) fn path_of(file: &impl AsRawFd) -> PathBuf {
+    format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn survivors_take_over_equal_shares_before_any_takes_more() {
+        let quotas = |slots, stations| {
+            let times = [0, 150, 200, 300].map(Duration::from_millis);
+            times.map(|time| quota(slots, stations, time, TAKEOVER_DELAYS_MS))
+        };
+        assert_eq!(quotas(64, 3), [1, 21, 22, 64]);
+        assert_eq!(quotas(2, 3), [1, 1, 1, 2]);
+        assert_eq!(quotas(8, 1), [1, 8, 8, 8]);
+    }
+}

@@ -1,0 +1,121 @@
+//! The station's side of a Rust job: the files that capture a worker process's output, and the
+//! settings that the process needs. [`plurix::team::job`] describes the contract.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::process::Command;
+
+use plurix::team::job::{OUTPUT_BYTES_MAX, State, environment};
+use plurix::{Result, Station};
+use rustix::fs::{MemfdFlags, OFlags, fcntl_setfl, memfd_create};
+
+use crate::launcher::path_of;
+use crate::{Entry, OutputReader, Stream};
+
+/// Stored as a Rust job's consistency model if the program chooses one for each region.
+pub(crate) const NO_MODEL: u64 = u64::MAX;
+
+/// The output of one worker process, and its reason for a restart.
+#[derive(Debug)]
+pub(crate) struct Capture {
+    stdout: File,
+    stderr: File,
+    reason: File,
+}
+
+impl Capture {
+    /// Redirects the output of `command`.
+    pub(crate) fn attach(command: &mut Command) -> io::Result<Self> {
+        let file = |name| -> io::Result<File> {
+            let file = memfd_create(name, MemfdFlags::CLOEXEC)?;
+            // The process truncates the file when it has published the contents.
+            fcntl_setfl(&file, OFlags::APPEND)?;
+            Ok(file.into())
+        };
+        let capture = Self {
+            stdout: file("plurix-stdout")?,
+            stderr: file("plurix-stderr")?,
+            reason: file("plurix-reason")?,
+        };
+        command
+            .stdout(capture.stdout.try_clone()?)
+            .stderr(capture.stderr.try_clone()?)
+            .env(environment::REASON, path_of(&capture.reason));
+        Ok(capture)
+    }
+
+    /// Why the process asked for a restart. Empty if the program itself ended it.
+    pub(crate) fn reason(&self) -> io::Result<Vec<u8>> {
+        contents(&self.reason)
+    }
+
+    /// The output that the process has not published, in the format of [`Ending::output_tail`].
+    ///
+    /// [`Ending::output_tail`]: crate::Ending::rest
+    pub(crate) fn output_tail(&self) -> io::Result<Vec<u8>> {
+        let mut entries = Vec::new();
+        for (stream, file) in [
+            (Stream::Stdout, &self.stdout),
+            (Stream::Stderr, &self.stderr),
+        ] {
+            let bytes = contents(file)?;
+            if !bytes.is_empty() {
+                // Ordered after all published output.
+                entries.extend(Entry::header(u64::MAX, stream, bytes.len()));
+                entries.extend(bytes);
+                entries.resize(entries.len().next_multiple_of(8), 0);
+            }
+        }
+        Ok([
+            &OutputReader::tail_header(0, 0, entries.len())[..],
+            &entries,
+        ]
+        .concat())
+    }
+}
+
+fn contents(file: &File) -> io::Result<Vec<u8>> {
+    let length = file.metadata()?.len();
+    if length > OUTPUT_BYTES_MAX {
+        let mebibytes = OUTPUT_BYTES_MAX >> 20;
+        return Err(io::Error::other(format!(
+            "the program printed more than {mebibytes} MiB; write large results to a file"
+        )));
+    }
+    let mut bytes = vec![0; length as usize];
+    file.read_exact_at(&mut bytes, 0)?;
+    Ok(bytes)
+}
+
+/// Appends the published output of job `number` to `entries`, from chunk `next` on, and advances
+/// `next`. Does nothing for a C job.
+pub(crate) fn read_output(
+    station: &mut Station,
+    number: u64,
+    next: &mut u64,
+    entries: &mut Vec<Entry>,
+) -> Result<()> {
+    // Chunks that are published meanwhile are left for the next call.
+    let end = station.transaction(|tx| match State::find(tx, number)? {
+        Some(state) => tx.get(state)?.chunks.len(tx),
+        None => Ok(0),
+    })?;
+    for sequence in *next..end {
+        entries.extend(station.transaction(|tx| {
+            let Some(state) = State::find(tx, number)? else {
+                return Ok(None);
+            };
+            let Some(chunk) = tx.get(state)?.chunks.get(tx, sequence)? else {
+                return Ok(None);
+            };
+            Ok(Some(Entry {
+                sequence,
+                stream: [Stream::Stdout, Stream::Stderr][usize::from(chunk.stream != 0)],
+                bytes: tx.get(chunk.bytes)?.to_vec(),
+            }))
+        })?);
+        *next = sequence + 1;
+    }
+    Ok(())
+}

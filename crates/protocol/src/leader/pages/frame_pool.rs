@@ -1,0 +1,59 @@
+//! Memory of images that recovery lines have replaced, for those of the next line. A line each second
+//! replaces most of what the one before wrote; to allocate each page anew would take longer than to copy
+//! its bytes.
+
+use std::sync::Arc;
+
+use plurix_wire::{PAGE_BYTES, PageBytes};
+
+/// Images that are kept: 64 MiB.
+const POOL_FRAMES_MAX: usize = 1 << 14;
+
+/// Images that nobody has.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct FramePool(Vec<Arc<PageBytes>>);
+
+impl FramePool {
+    /// An image of these bytes, or of zeros.
+    pub(crate) fn allocate(&mut self, bytes: Option<&PageBytes>) -> Arc<PageBytes> {
+        let bytes = bytes.unwrap_or(&[0; PAGE_BYTES]);
+        if let Some(mut spare) = self.0.pop()
+            && let Some(frame) = Arc::get_mut(&mut spare)
+        {
+            *frame = *bytes;
+            return spare;
+        }
+        let bytes: Arc<[u8]> = Arc::from(&bytes[..]);
+        bytes.try_into().expect("a page has as many bytes")
+    }
+
+    /// Keeps an image that was replaced, if nobody else has it: a checkpoint may.
+    pub(crate) fn recycle(&mut self, frame: Arc<PageBytes>) {
+        if self.0.len() < POOL_FRAMES_MAX && Arc::strong_count(&frame) == 1 {
+            self.0.push(frame);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shared_frame_is_not_recycled() {
+        let mut pool = FramePool::default();
+        let (shared, unshared) = (pool.allocate(Some(&[1; PAGE_BYTES])), pool.allocate(None));
+        assert_eq!(*unshared, [0; PAGE_BYTES]);
+        pool.recycle(Arc::clone(&shared));
+        pool.recycle(unshared);
+        let next: Vec<_> = (2..5)
+            .map(|value| pool.allocate(Some(&[value; PAGE_BYTES])))
+            .collect();
+        assert_eq!(*shared, [1; PAGE_BYTES]);
+        assert!(
+            (2..)
+                .zip(next)
+                .all(|(value, frame)| *frame == [value; PAGE_BYTES])
+        );
+    }
+}

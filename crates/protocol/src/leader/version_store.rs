@@ -1,0 +1,324 @@
+//! The newest commits with the bytes before and after each, so that a page can be served as of an
+//! older snapshot. Bounded in bytes: the oldest commits are forgotten first.
+//!
+//! ```text
+//!  page now (version n3)      c: n1 ....... n2 ....... n3
+//!      |  undo n3, undo n2         |          ^previous  ^previous
+//!      v                           v
+//!  page as of s  + deltas [n2, n3]     for n1 <= s < n2
+//! ```
+//!
+//! Each section remembers the page's version before it, so walking back touches only the commits
+//! that wrote this page.
+
+use std::collections::VecDeque;
+use std::hash::{Hash, Hasher};
+
+use bytes::Bytes;
+use plurix_wire::message::{Delta, FetchedPage, PageContent};
+use plurix_wire::mutant::{self, Mutant};
+use plurix_wire::{CommitNumber, PAGE_BYTES, PageNumber, Section, Sections, WriteSet};
+
+use super::follower_reads::SharedPage;
+use super::pages::PageTable;
+
+const VERSION_BYTES: usize = 8;
+/// What an entry costs beside its bytes, for the bound.
+const ENTRY_BYTES: usize = size_of::<Entry>();
+/// Bytes that are allocated and recycled at a time.
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// A bounded window of the newest commits; dense, so a commit is found by its number.
+///
+/// The bytes of the commits follow one another in chunks that are recycled as a whole: to allocate
+/// them one by one, and to free them when nothing of them is in the cache any more, would cost more
+/// than the rest of a commit.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct VersionStore {
+    commits: VecDeque<Entry>,
+    /// The number of `commits[0]`, or of the next commit while there is none.
+    first: CommitNumber,
+    chunks: VecDeque<Vec<u8>>,
+    /// The index of `chunks[0]` among all chunks that ever were.
+    first_chunk: u64,
+    /// An emptied chunk, to be used next.
+    spare: Vec<u8>,
+    bytes: usize,
+    bytes_max: usize,
+}
+
+/// Where a commit's write set lies, and behind it what it replaced: for each section the page's
+/// version before (u64), then the bytes before.
+#[derive(Debug, Clone)]
+struct Entry {
+    chunk: u64,
+    at: usize,
+    writes: usize,
+    undo: usize,
+}
+
+impl Entry {
+    fn bytes(&self) -> usize {
+        ENTRY_BYTES + self.writes + self.undo
+    }
+}
+
+/// One commit of the history.
+#[derive(Hash)]
+struct StoredCommit<'a> {
+    writes: &'a [u8],
+    undo: &'a [u8],
+}
+
+impl<'a> StoredCommit<'a> {
+    /// The section that changed `page`, with the version and the bytes before it.
+    fn section(&self, page: PageNumber) -> Option<(Section<'a>, CommitNumber, &'a [u8])> {
+        let mut undo = self.undo;
+        for section in Sections::new_unchecked(self.writes) {
+            let (version, rest) = undo.split_first_chunk::<VERSION_BYTES>()?;
+            let (before, rest) = rest.split_at(section.payload().len());
+            if section.page() == page {
+                return Some((section, CommitNumber(u64::from_le_bytes(*version)), before));
+            }
+            undo = rest;
+        }
+        None
+    }
+}
+
+/// What is remembered; in which chunks it lies says nothing.
+impl Hash for VersionStore {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        let Self {
+            commits,
+            first,
+            chunks: _,
+            first_chunk: _,
+            spare: _,
+            bytes: _,
+            bytes_max: _,
+        } = self;
+        first.hash(state);
+        for at in 0..commits.len() as u64 {
+            self.get(CommitNumber(first.0 + at)).hash(state);
+        }
+    }
+}
+
+impl VersionStore {
+    /// An empty history whose first commit will be `next`.
+    pub(crate) fn new(next: CommitNumber, bytes_max: usize) -> Self {
+        Self {
+            first: next,
+            bytes_max,
+            ..Self::default()
+        }
+    }
+
+    /// What is counted against the bound.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Remembers commit `number`, which replaced what `undo` holds, and forgets what no longer
+    /// fits; at least one commit is kept.
+    pub(crate) fn push(&mut self, number: CommitNumber, writes: &WriteSet, undo: &[u8]) {
+        assert_eq!(
+            number.0,
+            self.first.0 + self.commits.len() as u64,
+            "commits are dense"
+        );
+        let writes = writes.as_bytes();
+        let needed = writes.len() + undo.len();
+        if self
+            .chunks
+            .back()
+            .is_none_or(|chunk| chunk.capacity() - chunk.len() < needed)
+        {
+            let mut chunk = std::mem::take(&mut self.spare);
+            let min_capacity = needed.max(CHUNK_BYTES.min(self.bytes_max));
+            if chunk.capacity() < min_capacity {
+                // The next commit may be a little longer than this one, and fits too.
+                chunk = Vec::with_capacity(min_capacity + min_capacity / 8);
+            }
+            self.chunks.push_back(chunk);
+        }
+        let index = self.first_chunk + self.chunks.len() as u64 - 1;
+        let chunk = self.chunks.back_mut().expect("pushed above");
+        let entry = Entry {
+            chunk: index,
+            at: chunk.len(),
+            writes: writes.len(),
+            undo: undo.len(),
+        };
+        chunk.extend_from_slice(writes);
+        chunk.extend_from_slice(undo);
+        self.bytes += entry.bytes();
+        self.commits.push_back(entry);
+        while self.bytes > self.bytes_max
+            && self.commits.len() > 1
+            && !mutant::triggers(Mutant::NeverPruneVersions)
+        {
+            self.evict_oldest();
+        }
+    }
+
+    fn evict_oldest(&mut self) {
+        let oldest = self.commits.pop_front().expect("there is one");
+        self.bytes -= oldest.bytes();
+        self.first = self.first.next();
+        let needed = self.commits.front().map_or(u64::MAX, |entry| entry.chunk);
+        let newest = self.commits.back().map_or(0, Entry::bytes);
+        while self.first_chunk < needed
+            && let Some(mut chunk) = self.chunks.pop_front()
+        {
+            self.first_chunk += 1;
+            chunk.clear();
+            // One that was made for a much longer commit is given back.
+            if chunk.capacity() / 4 <= newest.max(CHUNK_BYTES) {
+                self.spare = chunk;
+            }
+        }
+    }
+
+    fn get(&self, number: CommitNumber) -> Option<StoredCommit<'_>> {
+        let index = usize::try_from(number.0.checked_sub(self.first.0)?).ok()?;
+        let entry = self.commits.get(index)?;
+        let chunk = &self.chunks[(entry.chunk - self.first_chunk) as usize];
+        let (writes, undo) = chunk[entry.at..][..entry.writes + entry.undo].split_at(entry.writes);
+        Some(StoredCommit { writes, undo })
+    }
+
+    /// What commit `number` wrote into `page`, if it is remembered.
+    pub(crate) fn section(&self, number: CommitNumber, page: PageNumber) -> Option<Section<'_>> {
+        self.get(number)?.section(page).map(|(section, ..)| section)
+    }
+
+    /// `page` as of `snapshot`, or as of the oldest later commit that the history reaches, with
+    /// its changes up to `now`, the newest commit.
+    pub(crate) fn page_as_of(
+        &self,
+        pages: &PageTable,
+        page: PageNumber,
+        snapshot: CommitNumber,
+        now: CommitNumber,
+    ) -> FetchedPage {
+        let mut at = pages.version(page);
+        let Some(current) = pages.contents(page) else {
+            let base = snapshot.min(now);
+            return FetchedPage {
+                page,
+                base,
+                held_from: now,
+                content: PageContent::Zero,
+                deltas: Vec::new(),
+            };
+        };
+        let mut bytes: Option<Box<[u8; PAGE_BYTES]>> = None;
+        let mut since = Vec::new();
+        while at > snapshot {
+            // A recovery line replaced all of the page, and what was there before is not remembered.
+            let found = self.get(at);
+            let Some((section, previous, before)) = found.and_then(|entry| entry.section(page))
+            else {
+                break;
+            };
+            if !mutant::triggers(Mutant::ServeNewer) {
+                let bytes = bytes.get_or_insert_with(|| Box::new(*current));
+                revert(bytes, &section, before);
+            }
+            since.push(Delta::new(
+                at,
+                WriteSet::parse(Bytes::copy_from_slice(section.encoded()))
+                    .expect("a section of a write set is a write set"),
+            ));
+            at = previous;
+        }
+        since.reverse();
+        let content = match bytes {
+            None => PageContent::Bytes(Bytes::from_owner(SharedPage(current))),
+            Some(bytes) if at == CommitNumber(0) && bytes.iter().all(|byte| *byte == 0) => {
+                PageContent::Zero
+            }
+            Some(bytes) => PageContent::Bytes(Bytes::copy_from_slice(&bytes[..])),
+        };
+        let base = if at > snapshot { at } else { snapshot.min(now) };
+        FetchedPage {
+            page,
+            base,
+            held_from: now,
+            content,
+            deltas: since,
+        }
+    }
+}
+
+fn revert(bytes: &mut [u8; PAGE_BYTES], section: &Section<'_>, mut before: &[u8]) {
+    for run in section.extents() {
+        let (old, rest) = before.split_at(run.bytes.len());
+        let at = usize::from(run.offset);
+        bytes[at..at + old.len()].copy_from_slice(old);
+        before = rest;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use plurix_wire::WriteSetBuilder;
+    use proptest::prelude::*;
+
+    const PAGE: PageNumber = PageNumber(3);
+
+    fn bytes_of(page: &FetchedPage, through: CommitNumber) -> Vec<u8> {
+        let mut bytes = page.content.to_page().to_vec();
+        for delta in page.deltas.iter().filter(|delta| delta.number <= through) {
+            for run in delta
+                .writes
+                .sections()
+                .flat_map(|section| section.extents())
+            {
+                bytes[run.offset as usize..][..run.bytes.len()].copy_from_slice(run.bytes);
+            }
+        }
+        bytes
+    }
+
+    proptest! {
+        /// Whatever was written and however little is remembered, a page served for a snapshot is
+        /// the page at its base, and its deltas lead to each later state.
+        #[test]
+        fn served_page_and_deltas_reproduce_every_version(
+            writes in prop::collection::vec((0u32..3, 0usize..200, any::<u8>(), 1usize..90), 1..30),
+            bytes_max in 0usize..6000,
+        ) {
+            let mut pages = PageTable::in_memory(1 << 20, 2);
+            let mut versions = VersionStore::new(CommitNumber(1), bytes_max);
+            let mut states = vec![vec![0u8; PAGE_BYTES]];
+            for (n, (page, offset, value, length)) in writes.iter().enumerate() {
+                let mut builder = WriteSetBuilder::new();
+                builder.push(PageNumber(PAGE.0 + page), *offset, &vec![*value; *length]);
+                let set = builder.finish();
+                let number = CommitNumber(n as u64 + 1);
+                let mut undo = Vec::new();
+                pages.apply(number, &set, &mut undo);
+                versions.push(number, &set, &undo);
+                let mut state = states.last().unwrap().clone();
+                if *page == 0 {
+                    state[*offset..offset + length].fill(*value);
+                }
+                states.push(state);
+            }
+            let now = CommitNumber(writes.len() as u64);
+            for snapshot in 0..=now.0 {
+                let page = versions.page_as_of(&pages, PAGE, CommitNumber(snapshot), now);
+                prop_assert!(page.base.0 >= snapshot && page.held_from == now);
+                for through in page.base.0..=now.0 {
+                    prop_assert_eq!(
+                        &bytes_of(&page, CommitNumber(through)), &states[through as usize]
+                    );
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,443 @@
+//! What a leader does for the others: sends them its log, learns how far they are, and knows for how long it leads.
+//!
+//! Each other server is asked first how far it is. Then it is sent what follows, without waiting for answers, but for
+//! a bound on what is under way. If it says that it could not take something, the leader begins anew from the last place
+//! that the two logs have in common.
+//!
+//! A majority is enough for an answer, so the leader first tells no more servers than it takes, as thrifty replicas do
+//! (Moraru, Andersen, Kaminsky, "There Is More Consensus in Egalitarian Parliaments", SOSP 2013, section 6.3). The others
+//! hear of it a moment later, of many commits at once: each message costs somebody a wake-up.
+//!
+//! What a witness confirms nobody else may have. So the others come first, and it is sent no more than they have, as long
+//! as they answer: then a leader that is lost with its disk takes nothing with it.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use noraft::Message;
+use plurix_wire::message::replication::{Append, AppendResponse, LogId, ToServer};
+use plurix_wire::mutant::{self, Mutant};
+use plurix_wire::server_membership::Role;
+use plurix_wire::wal_record::{Body, Record};
+use plurix_wire::{ServerId, Term};
+
+use super::membership::LAG_MAX;
+use super::{Command, Replica, node_id, raft_term, to_raft_position};
+use crate::{Span, Time};
+
+/// Messages, and bytes of records in them, that may wait for the answer of one server.
+const IN_FLIGHT_MAX: usize = 64;
+/// Heartbeats queue up behind these bytes, so a larger window would cost the lease on a slow link.
+const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
+/// Heartbeats that a server may leave without an answer before it is asked anew how far it is.
+const MISSED_HEARTBEATS_MAX: u32 = 5;
+
+/// Servers that are not needed for a majority hear of records this much later. If one that is needed has not answered by
+/// then, another one may take its place.
+const THRIFTY_DELAY: Span = Span::from_millis(2);
+
+/// What one server has been sent.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Progress {
+    /// The end of that; `None` if nothing was.
+    sent: Option<LogId>,
+    /// Counts beginnings.
+    round: u32,
+    /// It has said in this round how far it is.
+    is_probed: bool,
+    /// Bytes of records in each message that it has not answered.
+    in_flight: VecDeque<usize>,
+    /// Heartbeats since its last answer.
+    pub(super) missed_heartbeats: u32,
+    /// It was told that it needs a copy.
+    needs_snapshot: bool,
+    /// It did not answer in time, lately.
+    is_slow: bool,
+}
+
+impl Progress {
+    /// Begins anew at the end of the log: the answer tells where to go on.
+    fn probe(&mut self) {
+        *self = Self {
+            round: self.round + 1,
+            ..Self::default()
+        };
+    }
+
+    /// Whether records are of use now: it is known where they belong, and those before them are taken.
+    fn can_send(&self) -> bool {
+        let bytes: usize = self.in_flight.iter().sum();
+        self.is_probed && self.in_flight.len() < IN_FLIGHT_MAX && bytes < IN_FLIGHT_BYTES_MAX
+    }
+}
+
+/// A leadership of this server.
+#[derive(Debug, Clone)]
+pub(super) struct LeaderState {
+    started: Time,
+    /// It is in force once a majority has so many records.
+    ready_index: u64,
+    /// When it was last looked whether something is due.
+    pub(super) last_heartbeat: Option<Time>,
+    /// When what each of them has answered was sent.
+    pub(super) acked_at: BTreeMap<ServerId, Time>,
+    /// Servers that are not needed hear then of what was written since.
+    deferred_until: Option<Time>,
+    /// When a member last reported that it was blocked on its disk or on a slow link.
+    pub(super) last_stall: Option<Time>,
+}
+
+impl LeaderState {
+    fn next_heartbeat(&self, heartbeat: Span) -> Time {
+        self.last_heartbeat
+            .map_or(Time(0), |last_heartbeat| last_heartbeat + heartbeat)
+    }
+
+    pub(super) fn next_timeout(&self, heartbeat: Span) -> Time {
+        let next = self.next_heartbeat(heartbeat);
+        self.deferred_until
+            .map_or(next, |deferred_until| deferred_until.min(next))
+    }
+}
+
+impl Replica {
+    pub(super) fn become_leader(&mut self, now: Time) {
+        let generation = self.required_generation();
+        let ready_index = self.log.last_position().index + 1 + u64::from(generation.is_some());
+        self.leadership = Some(LeaderState {
+            started: now,
+            ready_index,
+            last_heartbeat: None,
+            acked_at: BTreeMap::new(),
+            deferred_until: None,
+            last_stall: None,
+        });
+        self.leader = None;
+        self.peers.values_mut().for_each(|peer| {
+            peer.progress = Progress::default();
+        });
+        let term = self.term();
+        self.commands
+            .push_back(Command::BecomeLeader { term, generation });
+    }
+
+    /// This server has written a record, as the leader that it is.
+    ///
+    /// # Panics
+    /// If it does not lead.
+    pub fn on_local_append(&mut self, record: Record) {
+        assert!(self.leadership.is_some(), "only a leader writes");
+        let at = self.log.last_position().index + 1;
+        if self.node.log().last_position().index.get() < at {
+            // Terms and lists of servers are the library's own, which has them already.
+            let position = self.node.propose_command();
+            debug_assert_eq!(position.index.get(), at);
+        }
+        match &record.body {
+            Body::Servers(_) => self.servers_index = at,
+            Body::Generation => self.generation = record.stamp.generation,
+            _ => {}
+        }
+        self.log.push(record);
+    }
+
+    /// Sends the others what was written since the last time. To be called once for all that one turn of a driver
+    /// has written.
+    pub fn flush(&mut self, now: Time) {
+        if self.leadership.is_some() && !self.is_stopped {
+            self.replicate(now, false);
+            self.process_node_actions(now);
+        }
+    }
+
+    pub(super) fn tick_leader(&mut self, now: Time) {
+        let heartbeat = self.settings.heartbeat_interval;
+        let next = self
+            .leadership
+            .as_ref()
+            .map(|it| it.next_heartbeat(heartbeat));
+        if next.is_some_and(|next| now < next) {
+            return self.replicate(now, false);
+        }
+        let has_lost_quorum = self.has_lost_quorum(now, self.last_quorum_contact(now, true));
+        if has_lost_quorum && !mutant::triggers(Mutant::IgnoreLease) {
+            // Others have elected somebody else, or nobody can.
+            return self.restart();
+        }
+        self.advance_membership();
+        let is_changing = self.is_changing();
+        if let Some(request) = self
+            .membership_requests
+            .front_mut()
+            .filter(|_| !is_changing)
+        {
+            request.probed.get_or_insert(now);
+        }
+        self.replicate(now, true);
+        if let Some(leadership) = &mut self.leadership {
+            leadership.last_heartbeat = Some(now);
+        }
+    }
+
+    /// Sends each server what it lacks, or shows it that the leader lives.
+    pub(super) fn replicate(&mut self, now: Time, is_heartbeat: bool) {
+        let newest = self.log.last_position();
+        let term = self.term();
+        let mut last: Option<(LogId, Bytes, LogId)> = None;
+        let is_for_all = self.take_deferred(now) || is_heartbeat;
+        for index in 0..self.servers.all.len() {
+            let server = self.servers.all[index].id;
+            if server == self.id() {
+                continue;
+            }
+            let mut needs_heartbeat = is_heartbeat;
+            let is_witness = self.peers.get(&server).is_some_and(|it| it.is_witness);
+            let end = match is_witness {
+                true => self.end_for_witness(now, newest),
+                false => newest,
+            };
+            let can_defer = !is_for_all && self.can_defer(server);
+            while let Some(peer) = self.peers.get_mut(&server).filter(|it| it.is_connected) {
+                let progress = &mut peer.progress;
+                if needs_heartbeat {
+                    progress.missed_heartbeats += 1;
+                    if progress.needs_snapshot || progress.missed_heartbeats > MISSED_HEARTBEATS_MAX
+                    {
+                        // It may have its copy by now, or has begun anew and lost what it was sent.
+                        progress.probe();
+                    }
+                }
+                let after = progress.sent.unwrap_or(end);
+                let has_records = after < end && progress.can_send();
+                if has_records && can_defer && progress.sent.is_some() {
+                    let leadership = self.leadership.as_mut().expect("only a leader sends");
+                    leadership.deferred_until.get_or_insert(now + THRIFTY_DELAY);
+                    break;
+                }
+                let is_due = has_records || needs_heartbeat || progress.sent.is_none();
+                if !is_due || progress.needs_snapshot {
+                    break;
+                }
+                let found = match &last {
+                    _ if !has_records => Some((Bytes::new(), after)),
+                    Some((from, records, to)) if *from == after && *to <= end => {
+                        Some((records.clone(), *to))
+                    }
+                    _ => self.log.encode(after, end, self.settings.append_bytes_max),
+                };
+                let Some((records, to)) = found else {
+                    progress.needs_snapshot = true;
+                    self.send(server, ToServer::SnapshotRequired { last: after });
+                    break;
+                };
+                (progress.sent, needs_heartbeat) = (Some(to), false);
+                progress.in_flight.push_back(records.len());
+                let append = Append {
+                    term,
+                    previous: after,
+                    committed: self.committed,
+                    end: newest.index,
+                    round: progress.round,
+                    clock: now.0,
+                    election_timeout_ns: self.settings.election_timeout.0,
+                    records: records.clone(),
+                };
+                if has_records {
+                    last = Some((after, records, to));
+                }
+                self.send(server, ToServer::Append(append));
+            }
+        }
+    }
+
+    /// Whether those who need not hear of everything at once are to hear of it now. Who was needed and has not answered
+    /// since is slow.
+    fn take_deferred(&mut self, now: Time) -> bool {
+        let Some(leadership) = &mut self.leadership else {
+            return false;
+        };
+        let is_due = leadership
+            .deferred_until
+            .is_some_and(|deferred_until| deferred_until <= now);
+        if is_due {
+            leadership.deferred_until = None;
+            for peer in self.peers.values_mut() {
+                peer.progress.is_slow = !peer.progress.in_flight.is_empty();
+            }
+        }
+        is_due
+    }
+
+    /// Whether others make a majority with this server: of those that answer, those first that do so in time.
+    fn can_defer(&self, server: ServerId) -> bool {
+        let rank = |server| {
+            let peer = self.peers.get(&server)?;
+            let is_responsive = peer.is_connected && peer.progress.is_probed && !peer.is_witness;
+            is_responsive.then_some((peer.progress.is_slow, server))
+        };
+        let own = rank(server);
+        let (mut voters, mut before) = (0, 0);
+        for other in &self.servers.all {
+            let is_voter = other.role == Role::Voter;
+            voters += usize::from(is_voter);
+            let comes_first = |it| own.is_none_or(|own| it < own);
+            before += usize::from(is_voter && rank(other.id).is_some_and(comes_first));
+        }
+        before >= voters / 2 && !self.servers.is_changing()
+    }
+
+    /// The end of what a witness may confirm.
+    fn end_for_witness(&self, now: Time, newest: LogId) -> LogId {
+        let Some(leadership) = &self.leadership else {
+            return newest;
+        };
+        let others = self.servers.all.iter().filter(|server| {
+            let peer = self.peers.get(&server.id);
+            let is_reachable = peer.is_some_and(|peer| peer.is_connected && !peer.is_witness);
+            let acked_at = leadership.acked_at.get(&server.id).copied();
+            let acked_at = acked_at.unwrap_or_default().max(leadership.started);
+            let is_responsive = now.since(acked_at) <= self.settings.election_timeout;
+            is_reachable && is_responsive && matches!(server.role, Role::Voter | Role::Leaving)
+        });
+        let matched =
+            others.filter_map(|server| self.node.follower_match_index(node_id(server.id)));
+        let matched = matched.map(|index| index.get());
+        let first = matched
+            .filter(|matched| matched + LAG_MAX >= newest.index)
+            .min();
+        first
+            .and_then(|matched| self.log.position_at(matched))
+            .unwrap_or(newest)
+    }
+
+    /// A server has said how far it is.
+    pub(super) fn handle_append_response(
+        &mut self,
+        now: Time,
+        from: ServerId,
+        response: AppendResponse,
+    ) {
+        let AppendResponse {
+            term,
+            last,
+            success,
+            round,
+            clock,
+        } = response;
+        let is_newer = term > self.term();
+        if !is_newer && (term < self.term() || self.leadership.is_none()) {
+            return;
+        }
+        if is_newer || self.log.contains(last) {
+            let reply = Message::AppendEntriesReply {
+                from: node_id(from),
+                term: raft_term(term),
+                last_position: to_raft_position(last),
+            };
+            let handled = self.node.handle_message(&reply);
+            debug_assert!(handled.is_ok(), "only logs can contradict each other");
+        }
+        if is_newer {
+            return;
+        }
+        if let Some(leadership) = &mut self.leadership {
+            let acked_at = leadership.acked_at.entry(from).or_default();
+            *acked_at = (*acked_at).max(Time(clock));
+            // A late answer extends no lease, but shows that the link is congested rather than down.
+            if now.since(Time(clock)) > self.settings.election_timeout {
+                leadership.last_stall = Some(now);
+            }
+        }
+        let Some(peer) = self.peers.get_mut(&from) else {
+            return;
+        };
+        let progress = &mut peer.progress;
+        progress.missed_heartbeats = 0;
+        if progress.round != round {
+            return;
+        }
+        progress.is_probed = true;
+        progress.in_flight.pop_front();
+        if !success {
+            progress.round = round + 1;
+            progress.in_flight.clear();
+            progress.sent = self.log.find_common_position(last);
+            progress.needs_snapshot = progress.sent.is_none();
+            if progress.needs_snapshot {
+                self.send(from, ToServer::SnapshotRequired { last });
+            }
+        }
+        let member = self.servers.get(from);
+        if member.is_some_and(|server| server.role == Role::Learner) {
+            self.advance_membership();
+        }
+    }
+
+    /// The latest time for which a majority has shown that it knew of no other leader; if it `counts` the beginning,
+    /// no earlier than that.
+    fn last_quorum_contact(&self, now: Time, include_term_start: bool) -> Time {
+        let Some(leadership) = &self.leadership else {
+            return Time(0);
+        };
+        let earliest = if include_term_start {
+            leadership.started
+        } else {
+            Time(0)
+        };
+        let quorum_time = |roles: [Role; 2]| {
+            let voters = self
+                .servers
+                .all
+                .iter()
+                .filter(|it| roles.contains(&it.role));
+            let mut times: Vec<Time> = voters
+                .map(|server| match server.id == self.id() {
+                    true => now,
+                    false => leadership
+                        .acked_at
+                        .get(&server.id)
+                        .copied()
+                        .unwrap_or_default(),
+                })
+                .collect();
+            times.sort_unstable_by(|a, b| b.cmp(a));
+            times.get(times.len() / 2).copied().unwrap_or(now)
+        };
+        let before = quorum_time([Role::Voter, Role::Leaving]);
+        let after = match self.servers.is_changing() {
+            true => quorum_time([Role::Voter, Role::Joining]),
+            false => before,
+        };
+        before.min(after).max(earliest)
+    }
+
+    /// Whether this server leads, and a majority has all that was there when it began.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        let leadership = self.leadership.as_ref();
+        leadership.is_some_and(|it| self.committed >= it.ready_index) && !self.is_stopped
+    }
+
+    /// Whether this server may say what the newest state of the heap is: nobody else can lead yet.
+    #[must_use]
+    pub fn has_lease(&self, now: Time) -> bool {
+        let lease = Span(self.settings.election_timeout.0 / 2);
+        let is_lease_valid = now.since(self.last_quorum_contact(now, false)) < lease;
+        self.is_ready() && (is_lease_valid || mutant::triggers(Mutant::IgnoreLease))
+    }
+
+    /// How many records each of the others has for sure, as far as a leader knows.
+    pub fn match_indexes(&self) -> impl Iterator<Item = (ServerId, u64)> {
+        let others = self.servers.all.iter().map(|server| server.id);
+        others.filter_map(|server| {
+            let found = self.node.follower_match_index(node_id(server))?;
+            Some((server, found.get()))
+        })
+    }
+
+    /// The leadership that is in force, if it is this server's.
+    #[must_use]
+    pub fn leader_term(&self) -> Option<Term> {
+        self.leadership.as_ref().map(|_| self.term())
+    }
+}

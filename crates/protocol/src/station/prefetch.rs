@@ -1,0 +1,221 @@
+//! Pages that come: misses, and what is asked for ahead of them. How they go is told in [`eviction`](super::eviction).
+//!
+//! ```text
+//!   missed one after the other:   | here | here | missed ...... | asked ahead ............ |
+//!                                                `-- run under way, asked when the run before it
+//!                                                    was reached; each is twice as long as the last
+//! ```
+//!
+//! **Invariant**: pages held, arrived and under way are at most `cache_pages_max`, those brought for the
+//! running transaction, and twice `read_ahead`.
+
+use plurix_wire::message::{FETCH_PAGES_MAX, PageRange, Request};
+use plurix_wire::{PAGE_BYTES, PageNumber};
+
+use super::cache::InstallResult;
+use super::{InstallPages, Miss, State, Station, Transaction};
+
+/// A run of so many pages has shown that more will be missed: the next one is asked for before it is
+/// missed. After fewer, objects of a few pages would bring their neighbours.
+const ASYNC_READ_AHEAD_PAGES_MIN: u64 = 8;
+
+/// What was asked for last because of a miss, as far as it tells what will be missed next.
+#[derive(Debug, Clone, Default, Hash)]
+pub(super) struct ReadAheadWindow {
+    first: u64,
+    end: u64,
+    /// Nobody has made memory for it.
+    is_new: bool,
+}
+
+impl ReadAheadWindow {
+    fn contains(&self, page: PageNumber) -> bool {
+        (self.first..self.end).contains(&page.0.into())
+    }
+
+    fn next_size(&self) -> u64 {
+        2 * (self.end - self.first)
+    }
+}
+
+impl Station {
+    /// The running transaction needs a page that is not in memory. Its neighbours are put into memory
+    /// with it, as far as they have arrived. Once is enough: if the connection is lost, or there is none
+    /// yet, the page is asked for when the session goes on.
+    pub fn miss(&mut self, page: PageNumber, memory: &impl InstallPages) -> Miss {
+        let miss = self.resolve_miss(page, memory);
+        self.missed_page = (miss == Miss::Pending).then_some(page);
+        miss
+    }
+
+    fn resolve_miss(&mut self, page: PageNumber, memory: &impl InstallPages) -> Miss {
+        if matches!(self.transaction, Transaction::Doomed) {
+            return Miss::SessionLost;
+        }
+        debug_assert!(matches!(self.transaction, Transaction::Running));
+        let arrival = self
+            .cache
+            .install_with_neighbors(page, memory, &mut self.pages_installed);
+        match arrival {
+            InstallResult::SnapshotTooOld => return Miss::SnapshotTooOld,
+            // To run it again before the group is finished would meet the same snapshot.
+            InstallResult::AwaitingGroup => return Miss::Pending,
+            InstallResult::Installed | InstallResult::NotArrived => {}
+        }
+        let is_installed = arrival == InstallResult::Installed;
+        if !is_installed && !self.pending_fetches.contains(page) {
+            self.fetch_on_miss(page);
+        }
+        if self.read_ahead_window.contains(page) {
+            self.fetch_next_window();
+        }
+        match is_installed {
+            true => Miss::Installed,
+            false => Miss::Pending,
+        }
+    }
+
+    /// The session goes on: asks for what the running transaction waits for, unless the page is here.
+    pub(super) fn refetch_missed_page(&mut self) {
+        if let (Transaction::Running, Some(page)) = (&self.transaction, self.missed_page)
+            && self.is_absent(page)
+        {
+            self.fetch_on_miss(page);
+        }
+    }
+
+    /// Asks for a page that is missed, and for as many behind it as misses have shown to be worth it.
+    fn fetch_on_miss(&mut self, page: PageNumber) {
+        let first = u64::from(page.0);
+        let is_sequential = self.read_ahead_window.end == first && first > 0;
+        let window_size = if is_sequential {
+            self.read_ahead_window.next_size()
+        } else {
+            1
+        };
+        let window_size = window_size.min(self.settings.read_ahead.into());
+        let max_pages = window_size
+            .min(self.prefetch_budget().saturating_add(1))
+            .max(1) as u32;
+        self.fetch_window(page, max_pages);
+    }
+
+    /// The run that was asked for last has been reached: asks for the one behind it.
+    fn fetch_next_window(&mut self) {
+        let ReadAheadWindow { first, end, .. } = self.read_ahead_window;
+        if end - first < ASYNC_READ_AHEAD_PAGES_MIN || end >= self.heap_pages() {
+            return;
+        }
+        let window_size = self.read_ahead_window.next_size();
+        let window_size = window_size.min(self.settings.read_ahead.into());
+        let max_pages = window_size.min(self.prefetch_budget()) as u32;
+        let next = PageNumber(end as u32);
+        if max_pages > 0 && self.is_absent(next) {
+            self.fetch_window(next, max_pages);
+        }
+    }
+
+    fn fetch_window(&mut self, first: PageNumber, max_pages: u32) {
+        let range = self.absent_range(first, max_pages);
+        let first = u64::from(first.0);
+        let end = first + u64::from(range.count);
+        self.read_ahead_window = ReadAheadWindow {
+            first,
+            end,
+            is_new: true,
+        };
+        self.fetch(range);
+    }
+
+    /// The run that was asked for last because of a miss, once: while its pages travel there is time to
+    /// have memory for them.
+    pub fn take_new_window(&mut self) -> Option<PageRange> {
+        let ReadAheadWindow { first, end, .. } = self.read_ahead_window;
+        let is_new = std::mem::take(&mut self.read_ahead_window.is_new);
+        is_new.then(|| PageRange::new(PageNumber(first as u32), (end - first) as u32))
+    }
+
+    /// Asks for pages that will be needed; those that are here, under way, or beyond the heap are
+    /// left out.
+    pub fn prefetch(&mut self, first: PageNumber, count: u32) {
+        if matches!(self.state, State::Active) {
+            let mut page = u64::from(first.0);
+            let end = (page + u64::from(count)).min(self.heap_pages());
+            // What is left out is fetched when it is missed: the leader bounds what may be under way.
+            while page < end && self.pending_fetches.len() < FETCH_PAGES_MAX.into() {
+                let number = PageNumber(page as u32);
+                let max_pages = (end - page).min(FETCH_PAGES_MAX.into());
+                let max_pages = max_pages.min(self.prefetch_budget()) as u32;
+                if max_pages == 0 {
+                    return;
+                }
+                if self.is_absent(number) {
+                    let range = self.absent_range(number, max_pages);
+                    page += u64::from(range.count);
+                    self.fetch(range);
+                } else {
+                    page += 1;
+                }
+            }
+        }
+    }
+
+    /// How many pages may be asked for that nobody has missed yet.
+    fn prefetch_budget(&self) -> u64 {
+        let allowance = 2 * self.settings.read_ahead as usize;
+        // What the last transaction brought gives the time between two no room.
+        let installed = match self.transaction {
+            Transaction::None => 0,
+            _ => *self.pages_installed,
+        };
+        let max_pages = self.settings.cache_pages_max.saturating_add(installed);
+        max_pages
+            .saturating_add(allowance)
+            .saturating_sub(self.cached_and_pending_pages()) as u64
+    }
+
+    /// Pages that are here or under way.
+    pub(super) fn cached_and_pending_pages(&self) -> usize {
+        self.cache.held_count() + self.cache.pages_queued() + self.pending_fetches.len() as usize
+    }
+
+    /// Whether a page that was missed has arrived, so that [`miss`](Self::miss) is not `Pending`.
+    #[must_use]
+    pub fn has_arrived(&self, page: PageNumber) -> bool {
+        self.cache.can_install(page) || matches!(self.transaction, Transaction::Doomed)
+    }
+
+    fn heap_pages(&self) -> u64 {
+        self.heap_bytes.unwrap_or(0) / PAGE_BYTES as u64
+    }
+
+    fn is_absent(&self, page: PageNumber) -> bool {
+        !self.cache.holds(page)
+            && !self.cache.has_arrived(page)
+            && !self.pending_fetches.contains(page)
+    }
+
+    /// Up to `max_pages` pages from `first` on that are not here, as far as they are neighbours.
+    fn absent_range(&self, first: PageNumber, max_pages: u32) -> PageRange {
+        let fits = self
+            .heap_pages()
+            .saturating_sub(u64::from(first.0))
+            .min(u64::from(max_pages)) as u32;
+        let absent = (1..fits).take_while(|offset| self.is_absent(PageNumber(first.0 + offset)));
+        PageRange::new(first, 1 + absent.count() as u32)
+    }
+
+    fn fetch(&mut self, range: PageRange) {
+        if matches!(self.state, State::Active) {
+            for page in range.pages() {
+                self.pending_fetches.insert(page);
+            }
+            self.follower_reads.pages_fetched += u64::from(range.count);
+            self.request(Request::Fetch {
+                range,
+                snapshot: self.cache.snapshot(),
+                allow_follower_read: self.follower_reads.has_follower,
+            });
+        }
+    }
+}

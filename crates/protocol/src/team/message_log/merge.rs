@@ -1,0 +1,101 @@
+//! The one order that a team follows, made of what its stations know.
+//!
+//! Each station knows a beginning of the lost team's order, and behind that what its own workers have received. The longest
+//! beginning comes first, then what is left of each station's own. None of these rests on another station's: for that the
+//! coordinator would have had to hear of it, and would have told.
+
+use plurix_wire::message::peer::{
+    DETERMINANTS_MAX, Determinant, DeterminantLog, PhaseDeterminants,
+};
+
+/// Returns an order for each phase, of which the last list is open; nothing if they are too long, or no station's.
+pub(super) fn merge(logs: Vec<DeterminantLog>) -> Option<Vec<PhaseDeterminants>> {
+    let ends: Vec<LogEnd> = logs.iter().map(LogEnd::of).collect::<Option<_>>()?;
+    let (longest, end) = logs.iter().zip(&ends).max_by_key(|(_, end)| **end)?;
+    let mut merged = longest.phases.clone();
+    let open = merged.last_mut()?.last_mut()?;
+    for (log, log_end) in logs.iter().zip(&ends) {
+        // Who was at an earlier barrier has told all before that opened.
+        if log_end.barrier == end.barrier {
+            let remaining = strip_known(&log.unconfirmed, &open[log_end.determinants..]);
+            open.extend_from_slice(remaining);
+        }
+    }
+    (open.len() <= DETERMINANTS_MAX).then_some(merged)
+}
+
+/// How far a station knows the order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct LogEnd {
+    /// Phases, and lists in the last of them.
+    barrier: (usize, usize),
+    determinants: usize,
+}
+
+impl LogEnd {
+    fn of(log: &DeterminantLog) -> Option<Self> {
+        let phases = &log.phases;
+        let last = phases
+            .last()
+            .filter(|_| !phases.iter().any(Vec::is_empty))?;
+        Some(Self {
+            barrier: (phases.len(), last.len()),
+            determinants: last.last()?.len(),
+        })
+    }
+}
+
+/// What is left of a station's own receipts when those are taken that others know already.
+fn strip_known<'o>(own: &'o [Determinant], known: &[Determinant]) -> &'o [Determinant] {
+    known.iter().fold(own, |own, determinant| match own {
+        [first, rest @ ..] if first == determinant => rest,
+        _ => own,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use plurix_wire::SyncId;
+    use plurix_wire::message::peer::SyncEvent;
+
+    use super::*;
+
+    fn locks(workers: &[u32]) -> Vec<Determinant> {
+        let received = SyncEvent::Lock(SyncId(1));
+        let determinant = |worker: &u32| Determinant {
+            worker: *worker,
+            event: received,
+        };
+        workers.iter().map(determinant).collect()
+    }
+
+    /// Of a station in the first phase.
+    fn station_log(lists: &[&[u32]], own: &[u32]) -> DeterminantLog {
+        DeterminantLog {
+            phases: vec![lists.iter().map(|list| locks(list)).collect()],
+            unconfirmed: locks(own),
+        }
+    }
+
+    #[test]
+    fn merge_contains_each_determinant_once() {
+        let logs = vec![
+            station_log(&[&[9], &[0]], &[0, 0, 0]),
+            station_log(&[&[9], &[0, 0, 9, 0, 1]], &[1]),
+            station_log(&[&[]], &[9]),
+        ];
+        let all = station_log(&[&[9], &[0, 0, 9, 0, 1, 0, 1]], &[]);
+        assert_eq!(merge(logs), Some(all.phases));
+    }
+
+    #[test]
+    fn merge_rejects_empty_malformed_and_oversized_logs() {
+        assert_eq!(merge(Vec::new()), None);
+        assert_eq!(merge(vec![DeterminantLog::default()]), None);
+        assert_eq!(merge(vec![station_log(&[], &[1])]), None);
+        assert_eq!(
+            merge(vec![station_log(&[&[1]], &[2; DETERMINANTS_MAX])]),
+            None
+        );
+    }
+}

@@ -1,0 +1,281 @@
+//! What the program's loads and stores lead to: pages begin, are asked for, and opened to stores.
+
+use plurix_wire::message::PageRange;
+use plurix_wire::message::peer::{PageRequest, SERVED_PAGES_MAX, SequentialMessage};
+use plurix_wire::{PageNumber, RankSet};
+
+use super::prefetch_spatial::CLUSTER_PAGES;
+use super::state::{Entry, State};
+use super::{Access, Error, PageProtocol as _, PendingWrite, Sequential, View};
+use crate::team::Command;
+use crate::team::pages::copyset::group_by_copyset;
+use crate::team::pages::prefetch_markov::Miss;
+use crate::team::pages::prefetch_sequential::MIN_STREAM_PAGES;
+
+/// Most pages that are asked for, or opened, ahead of a walk of stores: others may be at work in them.
+const MAX_WRITE_AHEAD: u32 = 64;
+
+impl<V: View> Sequential<'_, V> {
+    pub(in crate::team) fn access_range(
+        &mut self,
+        range: PageRange,
+        access: Access,
+    ) -> Result<bool, Error> {
+        let mut is_ready = true;
+        for page in range.pages() {
+            is_ready &= self.access(page, access)?;
+            if !is_ready && self.pages.in_flight >= u64::from(self.pages.settings.max_in_flight) {
+                return Ok(false);
+            }
+        }
+        Ok(is_ready)
+    }
+
+    pub(in crate::team) fn prefetch(&mut self, range: PageRange) {
+        let mut rest = range;
+        while let Some(entry) = self.pages.regions.get(rest.first)
+            && rest.count > 0
+            && self.pages.in_flight < u64::from(self.pages.settings.max_in_flight)
+        {
+            let capacity = u64::from(self.pages.settings.max_in_flight) - self.pages.in_flight;
+            let max_pages = u64::from(rest.count).min(capacity) as u32;
+            let requested = match needs_request(entry, Access::Read) {
+                true => self.request_range(rest.first, max_pages, Access::Read),
+                false => 1,
+            };
+            rest = PageRange::new(
+                PageNumber(rest.first.0.wrapping_add(requested)),
+                rest.count - requested,
+            );
+        }
+    }
+
+    /// Makes pages that nobody has touched begin as they are in the heap: the one that the program wants, and more
+    /// if it walks through them.
+    pub(super) fn initialize(&mut self, first: PageNumber, access: Access) {
+        let window = self
+            .pages
+            .read_streams
+            .window(first, self.pages.settings.read_ahead);
+        let max_pages = window.max(self.pages.regions.block(first).count);
+        let is_untouched = |entry: Entry| entry.state == State::Untouched;
+        let range = self
+            .pages
+            .regions
+            .range_while(first, max_pages, is_untouched);
+        self.pages.read_streams.record_request(range);
+        if self.context.checkpoint.is_restored {
+            self.pages.set_all(range.pages(), State::Loading);
+            let chunks = range.chunks(SERVED_PAGES_MAX);
+            self.context.commands.extend(chunks.map(Command::Load));
+            return;
+        }
+        let state = match access {
+            Access::Write => State::Exclusive,
+            Access::None | Access::Read => State::Shared,
+        };
+        if state == State::Exclusive {
+            range
+                .pages()
+                .for_each(|page| self.context.checkpoint.mark_dirty(page));
+        }
+        self.pages.set_all(range.pages(), state);
+        self.context.view.install(range, &[], state.access());
+    }
+
+    /// Asks for a page, for its unit, and for more if the program walks through pages.
+    pub(super) fn request_page(&mut self, page: PageNumber, access: Access) {
+        let access = match access {
+            Access::Write => {
+                self.pages.migratory.on_write_fault(page);
+                access
+            }
+            _ if self.pages.migratory.on_read_fault(page) => Access::Write,
+            _ => access,
+        };
+        let block = self.pages.regions.block(page);
+        let first = match needs_request(*self.pages.entry(block.first), access) {
+            true => block.first,
+            false => page,
+        };
+        let ahead = self.pages.settings.read_ahead;
+        let window = match access {
+            Access::Write => self
+                .pages
+                .write_streams
+                .window(first, ahead.min(MAX_WRITE_AHEAD)),
+            Access::None | Access::Read => self.pages.read_streams.window(first, ahead),
+        };
+        self.request_range(first, window.max(block.count), access);
+        if needs_request(*self.pages.entry(page), access) {
+            // The run ended before it, at a page that is here or seems to be another one's.
+            self.request_range(page, 1, access);
+        }
+        // In its turn it has to take most of what others have used, and they need none of it before that is over.
+        let is_dense = ahead > 1 && self.pages.spatial.record_miss(page);
+        if self.context.hold_window.is_for_locks() || is_dense && access == Access::Read {
+            self.request_neighbors(page, access, |_| true);
+        } else if is_dense || self.context.hold_window.is_active() {
+            // To store to what never was here would take from others what they alone use.
+            self.request_neighbors(page, access, |entry| entry.was_owned);
+        }
+        if access == Access::Read {
+            let miss = Miss {
+                page,
+                max_pages: ahead,
+                is_isolated: window == 1,
+            };
+            let regions = &self.pages.regions;
+            let is_remote = |page| regions.get(page).is_some_and(|it| !it.state.is_owned());
+            for next in self.pages.read_predictor.predict(miss, is_remote) {
+                self.prefetch(next.into());
+            }
+        }
+    }
+
+    /// Asks for what is wanting around a page.
+    fn request_neighbors(&mut self, page: PageNumber, access: Access, filter: fn(Entry) -> bool) {
+        let around = self.pages.regions.aligned_block(page, CLUSTER_PAGES);
+        let should_request = |page: &PageNumber| {
+            let entry = self.pages.regions.get(*page);
+            entry.is_some_and(|entry| needs_request(entry, access) && filter(entry))
+        };
+        let missing: Vec<PageNumber> = around.pages().filter(should_request).collect();
+        for range in PageRange::coalesce(missing) {
+            self.request_all(range, access);
+        }
+    }
+
+    /// Asks for a run of pages that are wanting, whoever owns them.
+    fn request_all(&mut self, range: PageRange, access: Access) {
+        let mut rest = range;
+        while rest.count > 0 {
+            let requested = self.request_range(rest.first, rest.count, access);
+            let next = PageNumber(rest.first.0 + requested);
+            rest = PageRange::new(next, rest.count - requested);
+        }
+    }
+
+    /// Asks for up to `max_pages` pages from `first` on, which is wanting; returns for how many.
+    fn request_range(&mut self, first: PageNumber, max_pages: u32, access: Access) -> u32 {
+        let owner = self.pages.entry(first).owner;
+        let range = self.pages.regions.range_while(first, max_pages, |entry| {
+            needs_request(entry, access) && entry.owner == owner
+        });
+        let is_write = access == Access::Write;
+        for page in range.pages() {
+            self.pages.entry(page).requested = access;
+            if is_write {
+                self.pages
+                    .pending_writes
+                    .insert(page, PendingWrite::default());
+            }
+        }
+        self.pages.in_flight += u64::from(range.count);
+        match is_write {
+            true => self.pages.write_streams.record_request(range),
+            false => self.pages.read_streams.record_request(range),
+        }
+        let request = PageRequest {
+            interval: self.context.interval,
+            requester: self.context.rank,
+            range,
+            is_write,
+        };
+        self.context
+            .send(owner, SequentialMessage::Request(request));
+        range.count
+    }
+
+    /// The program wants to store to a page that is owned here: copies elsewhere must go. Where there are none, the
+    /// page is opened at once. If the program walks through pages, it is the same with those behind it; copies of them go
+    /// only once it has come some way, for others may be reading them.
+    pub(super) fn upgrade(&mut self, page: PageNumber) {
+        let mut range = self.pages.regions.block(page);
+        let window = self
+            .pages
+            .write_streams
+            .window(range.first, MAX_WRITE_AHEAD);
+        let is_next = |page: &PageNumber| {
+            let entry = self.pages.regions.get(*page);
+            let is_here = entry.is_some_and(|entry| entry.state.is_resident());
+            is_here && (window >= MIN_STREAM_PAGES || !self.pages.copysets.has_copies(*page))
+        };
+        let following = PageRange::new(range.first, window).pages();
+        let following = following.skip(range.count as usize).take_while(is_next);
+        range.count += following.count() as u32;
+        self.pages.write_streams.record_request(range);
+        let is_read_only = |page: &PageNumber| {
+            let entry = self.pages.regions.get(*page);
+            entry.is_some_and(|it| it.state == State::Shared && it.requested == Access::None)
+        };
+        let read_only: Vec<PageNumber> = range.pages().filter(is_read_only).collect();
+        let (shared, unshared): (Vec<_>, Vec<_>) = read_only
+            .into_iter()
+            .partition(|page| self.pages.copysets.has_copies(*page));
+        self.make_writable(unshared);
+        for range in PageRange::coalesce(shared) {
+            self.invalidate_copies(range);
+        }
+    }
+
+    /// The program waits to store to a page: what it waited to store to behind that one before is claimed with it.
+    pub(super) fn prefetch_for_write(&mut self, page: PageNumber) {
+        let miss = Miss {
+            page,
+            max_pages: self.pages.settings.read_ahead.min(MAX_WRITE_AHEAD),
+            is_isolated: false,
+        };
+        for next in self.pages.write_predictor.predict(miss, |_| false) {
+            let entry = self.pages.regions.get(next);
+            match entry.filter(|entry| entry.requested == Access::None) {
+                Some(entry) if entry.state == State::Shared => {
+                    match self.pages.copysets.has_copies(next) {
+                        true => self.invalidate_copies(next.into()),
+                        false => self.make_writable(vec![next]),
+                    }
+                }
+                Some(entry) if needs_request(entry, Access::Write) => {
+                    self.request_range(next, 1, Access::Write);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Copies of pages that are owned here must go before the program may store to them; in total store order it need not
+    /// wait for that.
+    fn invalidate_copies(&mut self, range: PageRange) {
+        let is_tso = self.pages.is_tso(range.first);
+        let mut copysets: Vec<(PageNumber, RankSet)> = Vec::new();
+        for page in range.pages() {
+            let copyset = self.pages.copysets.take(page);
+            self.pages
+                .pushes
+                .on_invalidated(page, copyset.clone(), self.context.interval);
+            copysets.push((page, copyset.clone()));
+            if is_tso {
+                self.pages.unacked_invalidations += copyset.len();
+                continue;
+            }
+            self.pages.entry(page).requested = Access::Write;
+            self.pages.in_flight += 1;
+            let pending = PendingWrite {
+                copyset: Some(copyset),
+                acked: RankSet::default(),
+            };
+            self.pages.pending_writes.insert(page, pending);
+        }
+        for (range, ranks) in group_by_copyset(&copysets) {
+            self.send_invalidations(range, ranks, self.context.rank);
+        }
+        if is_tso {
+            self.make_writable(range.pages().collect());
+        }
+    }
+}
+
+/// Whether a page lacks what the program wants, and nobody was asked for it.
+fn needs_request(entry: Entry, access: Access) -> bool {
+    entry.requested == Access::None && !entry.state.is_owned() && entry.state.access() < access
+}

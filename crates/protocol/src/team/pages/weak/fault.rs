@@ -1,0 +1,305 @@
+//! What the program's first accesses lead to: asking for homes and pages, and letting it store.
+
+use plurix_wire::message::PageRange;
+use plurix_wire::message::peer::{Home, Pages, SERVED_PAGES_MAX, Subscription, WeakMessage};
+use plurix_wire::mutant::{self, Mutant};
+use plurix_wire::{PageNumber, Rank};
+
+use super::state::{Entry, State};
+use super::{Access, Error, PageProtocol as _, View, Weak};
+use crate::team::Command;
+use crate::team::pages::prefetch_markov::Miss;
+use crate::team::pages::prefetch_sequential::MIN_STREAM_PAGES;
+
+/// Most pages that are opened at once, of which one is stored to.
+const MAX_WRITE_AHEAD: u32 = 64;
+/// So many runs of pages can be wished for.
+const MAX_QUEUED_PREFETCHES: usize = 4096;
+
+impl<V: View> Weak<'_, V> {
+    pub(in crate::team) fn access_range(
+        &mut self,
+        range: PageRange,
+        access: Access,
+    ) -> Result<bool, Error> {
+        let remaining = self.request_missing(range);
+        let mut is_ready = remaining.count == 0;
+        for page in range.pages().take((range.count - remaining.count) as usize) {
+            is_ready &= self.access(page, access)?;
+        }
+        Ok(is_ready)
+    }
+
+    pub(in crate::team) fn prefetch(&mut self, range: PageRange) {
+        if self.pages.prefetch_queue.len() < MAX_QUEUED_PREFETCHES {
+            self.pages.prefetch_queue.push_back(range);
+            self.issue_prefetches();
+        }
+    }
+
+    /// Asks for what is wished for, as far as there is room for it under way.
+    fn issue_prefetches(&mut self) {
+        while let Some(range) = self.pages.prefetch_queue.pop_front() {
+            let remaining = self.request_missing(range);
+            if remaining.count > 0 {
+                return self.pages.prefetch_queue.push_front(remaining);
+            }
+        }
+    }
+
+    /// Asks for those pages of a run that are not here, as far as there is room for them under way; returns
+    /// the rest of the run.
+    fn request_missing(&mut self, range: PageRange) -> PageRange {
+        let PageRange {
+            mut first,
+            mut count,
+        } = range;
+        let limit = u64::from(self.pages.settings.max_in_flight);
+        while count > 0 && self.pages.in_flight < limit {
+            let capacity = u64::from(count).min(limit - self.pages.in_flight) as u32;
+            let requested = match self.pages.regions.has_state(first, State::Invalid) {
+                true => self.request_range(first, capacity),
+                false => 1,
+            };
+            first.0 = first.0.wrapping_add(requested);
+            count -= requested;
+        }
+        PageRange::new(first, count)
+    }
+
+    /// Asks for the unit of a page that is void, and for more if the program walks through pages.
+    pub(super) fn request_block(&mut self, page: PageNumber) {
+        let block = self.pages.regions.block(page);
+        let first = match self.pages.regions.has_state(block.first, State::Invalid) {
+            true => block.first,
+            false => page,
+        };
+        let window = self
+            .pages
+            .read_streams
+            .window(first, self.pages.settings.read_ahead);
+        self.request_range(first, window.max(block.count));
+        if self.pages.regions.has_state(page, State::Invalid) {
+            // The run ended before it, at a page of another home or one that is here.
+            self.request_range(page, 1);
+        }
+        let miss = Miss {
+            page,
+            max_pages: self.pages.settings.read_ahead,
+            is_isolated: window == 1,
+        };
+        // Who asks for a page first keeps it; so whoever is the first in an array asks for none that is another one's.
+        let (regions, own_rank) = (&self.pages.regions, self.context.rank);
+        let is_remote = |page| {
+            let home = regions.get(page).and_then(Entry::home);
+            home.is_some_and(|home| home != own_rank)
+        };
+        for next in self.pages.predictor.predict(miss, is_remote) {
+            self.prefetch(next.into());
+        }
+    }
+
+    /// Asks for up to `most` pages from `first` on, which is void; returns for how many.
+    fn request_range(&mut self, first: PageNumber, limit: u32) -> u32 {
+        let home = self.pages.regions.get(first).and_then(Entry::home);
+        let range = self.pages.regions.range_while(first, limit, |entry| {
+            entry.state == State::Invalid && entry.home() == home
+        });
+        self.pages.regions.set_all(range.pages(), State::Requested);
+        self.pages.in_flight += u64::from(range.count);
+        self.pages.read_streams.record_request(range);
+        match (home, self.pages.regions.manager(first)) {
+            (Some(home), _) => self.fetch_from(home, range),
+            (None, Some(manager)) if manager == self.context.rank => {
+                let homes = self.assign_homes(manager, range);
+                self.record_homes(&homes);
+            }
+            (None, Some(manager)) => {
+                let interval = self.context.interval;
+                self.context
+                    .send(manager, WeakMessage::Claim { interval, range });
+            }
+            (None, None) => {}
+        }
+        range.count
+    }
+
+    /// Homes are known: what is to be kept here begins blank, all else is fetched.
+    pub(super) fn on_homes_assigned(&mut self, from: Rank, homes: &[Home]) -> Result<(), Error> {
+        let is_requested =
+            |entry: Entry| matches!(entry.state, State::Requested | State::RequestedStale);
+        for page in homes.iter().flat_map(|home| home.range.pages()) {
+            if !is_requested(self.pages.entry(from, page)?) {
+                return Err(Error::Violation(from, "a home that nobody asked for"));
+            }
+        }
+        self.record_homes(homes);
+        self.issue_prefetches();
+        self.serve_deferred()
+    }
+
+    fn record_homes(&mut self, homes: &[Home]) {
+        for Home { range, rank } in homes.iter().copied() {
+            for page in range.pages() {
+                if let Some(entry) = self.pages.regions.get_mut(page) {
+                    entry.set_home(rank);
+                    if rank == self.context.rank {
+                        entry.state = State::Untouched;
+                        self.pages.in_flight -= 1;
+                    }
+                }
+            }
+            if rank != self.context.rank {
+                self.fetch_from(rank, range);
+            }
+        }
+    }
+
+    /// Pages have come.
+    pub(super) fn on_pages(&mut self, from: Rank, pages: &Pages) -> Result<(), Error> {
+        let mut arrived = Vec::new();
+        for page in pages.range.pages() {
+            let entry = self.pages.entry(from, page)?;
+            if entry.home() != Some(from) {
+                return Err(Error::Violation(from, "a page of another's"));
+            }
+            match entry.state {
+                State::Requested => arrived.push(page),
+                State::RequestedStale => self.pages.regions.set(page, State::Invalid),
+                _ => return Err(Error::Violation(from, "a page that nobody asked for")),
+            }
+        }
+        self.pages.in_flight -= u64::from(pages.range.count);
+        self.pages.fetched.add(pages.range.count);
+        self.install(arrived, pages, State::Clean);
+        self.issue_prefetches();
+        Ok(())
+    }
+
+    /// Lets the program load from some of the pages that have come.
+    pub(super) fn install(&mut self, arrived: Vec<PageNumber>, pages: &Pages, state: State) {
+        for range in PageRange::coalesce(arrived) {
+            self.pages.regions.set_all(range.pages(), state);
+            self.context
+                .view
+                .install(range, pages.bytes_of(range), Access::Read);
+        }
+    }
+
+    /// Makes pages that are kept here, and of which memory has nothing, begin as they are in the heap.
+    pub(super) fn initialize(&mut self, first: PageNumber) {
+        let window = self
+            .pages
+            .read_streams
+            .window(first, self.pages.settings.read_ahead);
+        let limit = window.max(self.pages.regions.block(first).count);
+        let is_untouched = |entry: Entry| entry.state == State::Untouched;
+        let range = self.pages.regions.range_while(first, limit, is_untouched);
+        self.pages.read_streams.record_request(range);
+        if self.context.checkpoint.is_restored {
+            return self.load(range);
+        }
+        let is_shared = |page: &PageNumber| self.pages.copysets.has_copies(*page);
+        let (shared, exclusive): (Vec<_>, Vec<_>) = range.pages().partition(is_shared);
+        exclusive
+            .iter()
+            .for_each(|page| self.context.checkpoint.mark_dirty(*page));
+        for (pages, state, access) in [
+            (shared, State::Shared, Access::Read),
+            (exclusive, State::Exclusive, Access::Write),
+        ] {
+            for range in PageRange::coalesce(pages) {
+                self.pages.regions.set_all(range.pages(), state);
+                self.context.view.install(range, &[], access);
+            }
+        }
+    }
+
+    /// Asks for those pages of a run that are kept here and begin as they are in the recovery line.
+    pub(super) fn load(&mut self, range: PageRange) {
+        self.pages.regions.set_all(range.pages(), State::Loading);
+        let chunks = range.chunks(SERVED_PAGES_MAX);
+        self.context.commands.extend(chunks.map(Command::Load));
+    }
+
+    /// Lets the program store to a page, and to those of its unit that are in the same state. Of pages
+    /// that are kept here, those behind it are opened as well, if it walks through them.
+    pub(super) fn make_writable(&mut self, page: PageNumber, state: State) {
+        let mut range = self.pages.regions.block(page);
+        if state == State::Shared {
+            range = self.extend_write_range(range);
+        }
+        let is_protected = |page: &PageNumber| self.pages.regions.has_state(*page, state);
+        let unprotected: Vec<PageNumber> = range.pages().filter(is_protected).collect();
+        if state == State::Shared {
+            self.context
+                .checkpoint
+                .before_write(&unprotected, &self.context.view);
+        }
+        for &page in &unprotected {
+            let next = match state {
+                State::Clean => {
+                    if mutant::triggers(Mutant::LateTwin) {
+                        self.context.view.set_access(page.into(), Access::Write);
+                    }
+                    self.context.view.create_twin(page);
+                    State::Dirty
+                }
+                _ if self.pages.copysets.has_copies(page) => State::Written,
+                _ => State::Exclusive,
+            };
+            if next != State::Exclusive {
+                self.pages.flush.mark_unflushed(page);
+            }
+            self.pages.regions.set(page, next);
+        }
+        let is_writable = |entry: Entry| matches!(entry.state, State::Exclusive | State::Written);
+        for range in self.pages.regions.coalesce(unprotected, is_writable) {
+            self.context.view.set_access(range, Access::Write);
+        }
+    }
+
+    /// The pages of a unit, and those behind it that a walk of stores will come to, as far as they are kept
+    /// here. Others are told that pages of which they have copies were written, so that such a walk must have come some
+    /// way.
+    fn extend_write_range(&mut self, block: PageRange) -> PageRange {
+        let window = self
+            .pages
+            .write_streams
+            .window(block.first, MAX_WRITE_AHEAD);
+        let following = PageRange::new(block.first, window).pages();
+        let is_next = |page: &PageNumber| {
+            self.pages.regions.has_state(*page, State::Exclusive)
+                || self.pages.regions.has_state(*page, State::Shared)
+                    && (window >= MIN_STREAM_PAGES || !self.pages.copysets.has_copies(*page))
+        };
+        let following = following.skip(block.count as usize).take_while(is_next);
+        let mut range = PageRange::new(block.first, block.count + following.count() as u32);
+        // The walk goes unseen through what is open.
+        let end = range.first.0.saturating_add(range.count);
+        let candidates = (end..end.saturating_add(MAX_WRITE_AHEAD)).map(PageNumber);
+        let is_exclusive =
+            |page: &PageNumber| self.pages.regions.has_state(*page, State::Exclusive);
+        range.count += candidates.take_while(is_exclusive).count() as u32;
+        self.pages.write_streams.record_request(range);
+        range
+    }
+
+    fn fetch_from(&mut self, home: Rank, range: PageRange) {
+        let interval = self.context.interval;
+        let (pushes, limit) = (&mut self.pages.pushes, self.pages.settings.max_pushes);
+        let pages = range.pages();
+        let subscriptions: Vec<(PageNumber, Subscription)> = pages
+            .map(|page| (page, pushes.on_local_fetch(page, interval, limit)))
+            .collect();
+        for group in subscriptions.chunk_by(|one, other| one.1 == other.1) {
+            let (first, subscription) = group[0];
+            let fetch = WeakMessage::Fetch {
+                interval,
+                range: PageRange::new(first, group.len() as u32),
+                subscription,
+            };
+            self.context.send(home, fetch);
+        }
+    }
+}

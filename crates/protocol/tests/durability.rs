@@ -1,0 +1,205 @@
+//! Who needs to know that a commit is durable learns it as soon as the disk says so, and never before.
+use plurix_protocol::Time;
+use plurix_protocol::leader::Event;
+use plurix_protocol::station::{self, Outcome, Settings, Station};
+use plurix_wire::message::{
+    Batch, IncarnationTag, Request, SessionRejection, ToLeader, ToStation, Violation, Welcome,
+};
+use plurix_wire::{CommitNumber, Durability, Generation, Term};
+
+use crate::harness::cluster::{self, Cluster, write_byte};
+
+/// The commit at which each station's knowledge of the disk ends.
+fn durable_positions(cluster: &Cluster) -> Vec<u64> {
+    let stations = cluster.stations.iter();
+    stations.map(|station| station.durable().0).collect()
+}
+
+fn request_durable(cluster: &mut Cluster, index: usize, number: u64) -> bool {
+    let accepted = cluster.stations[index].request_durable(CommitNumber(number));
+    cluster.run();
+    accepted
+}
+
+#[test]
+fn requester_is_notified_immediately_and_others_by_next_batch() {
+    let mut cluster = Cluster::new(2, |_| {});
+    cluster.write(0, 3, 1);
+    assert!(request_durable(&mut cluster, 0, 1));
+    assert_eq!(
+        (cluster.server.syncs, durable_positions(&cluster)),
+        ((1, CommitNumber(1)), vec![0, 0])
+    );
+    cluster.mark_durable(1);
+    assert_eq!(durable_positions(&cluster), [1, 0]);
+    assert!(!cluster.stations[0].has_durable_request());
+    for _ in 0..20 {
+        cluster.flush_delayed();
+    }
+    assert_eq!(durable_positions(&cluster), [1, 1]);
+    // What is known is not asked for.
+    assert!(request_durable(&mut cluster, 1, 1));
+    assert_eq!(cluster.server.syncs.0, 1);
+}
+
+#[test]
+fn requests_during_a_sync_share_the_next_sync() {
+    let mut cluster = Cluster::new(3, |_| {});
+    for index in 0..3 {
+        cluster.write(index, 3, index as u8);
+        assert!(request_durable(&mut cluster, index, index as u64 + 1));
+    }
+    assert_eq!(
+        cluster.server.syncs,
+        (1, CommitNumber(1)),
+        "the first one is under way"
+    );
+    cluster.mark_durable(1);
+    assert_eq!(durable_positions(&cluster), [1, 0, 0]);
+    assert_eq!(
+        cluster.server.syncs,
+        (2, CommitNumber(3)),
+        "the others wait for another"
+    );
+    cluster.mark_durable(3);
+    assert_eq!(durable_positions(&cluster), [1, 3, 3]);
+    assert_eq!(cluster.server.syncs.0, 2, "nobody waits");
+}
+
+#[test]
+fn request_for_durable_commit_needs_no_sync() {
+    let mut cluster = Cluster::new(2, |_| {});
+    cluster.write(0, 3, 1);
+    cluster.mark_durable(1);
+    assert_eq!(durable_positions(&cluster), [0, 0]);
+    request_durable(&mut cluster, 0, 1);
+    assert_eq!(
+        (cluster.server.syncs.0, durable_positions(&cluster)),
+        (0, vec![1, 0])
+    );
+}
+
+#[test]
+fn durable_position_never_decreases() {
+    let mut cluster = Cluster::new(1, |_| {});
+    cluster.write(0, 3, 1);
+    cluster.write(0, 3, 2);
+    cluster.mark_durable(2);
+    cluster.mark_durable(1);
+    request_durable(&mut cluster, 0, 2);
+    assert_eq!(
+        (
+            cluster.server.leader.durable().0,
+            durable_positions(&cluster)
+        ),
+        (2, vec![2])
+    );
+}
+
+#[test]
+fn request_survives_reconnect() {
+    let mut cluster = Cluster::new(1, |_| {});
+    cluster.write(0, 3, 1);
+    request_durable(&mut cluster, 0, 1);
+    cluster.reconnect(0);
+    assert!(cluster.stations[0].has_durable_request());
+    cluster.mark_durable(1);
+    assert_eq!(durable_positions(&cluster), [1]);
+}
+
+#[test]
+fn request_survives_new_incarnation() {
+    let mut cluster = Cluster::new(1, |_| {});
+    cluster.write(0, 3, 1);
+    let incarnation = cluster.stations[0].incarnation();
+    request_durable(&mut cluster, 0, 1);
+    cluster.expire_session(0);
+    // Refused as one that is dead, it joins anew.
+    cluster.reconnect(0);
+    cluster.reconnect(0);
+    assert_ne!(cluster.stations[0].incarnation(), incarnation);
+    cluster.mark_durable(1);
+    assert_eq!(durable_positions(&cluster), [1]);
+}
+
+#[test]
+fn confirmed_commit_is_durable_in_durable_mode() {
+    let mut cluster = Cluster::new(1, |settings| settings.durability = Durability::Durable);
+    cluster.begin(0);
+    cluster.stations[0].commit(Vec::new(), write_byte(3, 1));
+    cluster.run();
+    cluster
+        .server
+        .leader
+        .handle(cluster.server.now, Event::Logged(CommitNumber(1)));
+    cluster.run();
+    let number = CommitNumber(1);
+    let outcome = cluster.stations[0].finish_commit(&mut cluster.memories[0]);
+    assert_eq!(outcome, Outcome::Committed(number));
+    assert_eq!(
+        (durable_positions(&cluster), cluster.server.syncs.0),
+        (vec![1], 0)
+    );
+}
+
+#[test]
+fn request_for_unknown_commit_is_rejected() {
+    let mut cluster = Cluster::new(1, |_| {});
+    assert!(!request_durable(&mut cluster, 0, 1));
+    assert_eq!(cluster.server.syncs.0, 0);
+    // A station that asks all the same breaks the protocol.
+    let station = &cluster.stations[0];
+    let message = ToLeader::Request(
+        IncarnationTag::new(
+            station.incarnation().expect("a member"),
+            station.generation().expect("a member"),
+        ),
+        Request::Durable {
+            through: CommitNumber(1),
+        },
+    );
+    let connection = plurix_protocol::ConnectionId(0);
+    cluster
+        .server
+        .leader
+        .handle(cluster.server.now, Event::Message(connection, message));
+    cluster.run();
+    let rejection = SessionRejection::Violation(Violation::SnapshotFromTheFuture);
+    assert_eq!(
+        cluster.stations[0].state(),
+        station::State::Rejected(rejection)
+    );
+}
+
+/// A person has restored a checkpoint that the station had not seen beyond. What it was told of the
+/// disk was of commits that did not happen.
+#[test]
+fn durable_position_is_clamped_in_a_new_generation() {
+    let mut station = Station::new(Settings::default());
+    let run_session = |station: &mut Station, term, durable| {
+        let generation = Generation(term as u32);
+        let term = Term(term);
+        let welcome = Welcome {
+            term,
+            generation,
+            ..cluster::welcome(3)
+        };
+        let batch = Batch {
+            term,
+            generation,
+            durable: CommitNumber(durable),
+            ..cluster::batch(1, 3, Vec::new())
+        };
+        station.connected(Time(0));
+        station
+            .handle(Time(0), ToStation::Welcome(welcome))
+            .unwrap();
+        let after_welcome = station.durable().0;
+        station.handle(Time(0), ToStation::Batch(batch)).unwrap();
+        station.disconnected();
+        (after_welcome, station.durable().0)
+    };
+    assert_eq!(run_session(&mut station, 1, 10), (0, 10));
+    assert_eq!(run_session(&mut station, 1, 10), (10, 10));
+    assert_eq!(run_session(&mut station, 2, 4), (3, 4));
+}

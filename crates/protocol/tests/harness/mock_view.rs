@@ -1,0 +1,159 @@
+//! A view of weak pages in plain memory, for tests and models: it lets a program do what it may, and no more.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use plurix_protocol::team::{Access, Consistency, Peer, Placement, Region, Settings, View};
+use plurix_wire::diff::{DiffsBuilder, PageDiff};
+use plurix_wire::message::PageRange;
+use plurix_wire::{CACHE_LINE_BYTES, PAGE_BYTES, PageBytes, PageNumber, Rank};
+
+/// See the module's text.
+#[derive(Clone, Default)]
+pub(crate) struct MockView {
+    pages: BTreeMap<PageNumber, Page>,
+    /// Changes of access.
+    pub set_access_calls: usize,
+}
+
+/// Station `rank` of `size`, whose team has one region, from the first page on.
+pub(crate) fn station(
+    (rank, size): (u16, u16),
+    settings: Settings,
+    (pages, block_pages, placement): (u32, u32, Placement),
+) -> Peer<MockView> {
+    let mut peer = Peer::new(Rank(rank), size, settings, MockView::default());
+    assert!(peer.add_region(Region {
+        range: PageRange::new(PageNumber(0), pages),
+        consistency: Consistency::Weak,
+        block_pages,
+        placement,
+    }));
+    peer
+}
+
+#[derive(Clone)]
+struct Page {
+    access: Access,
+    bytes: Box<PageBytes>,
+    twin: Option<Box<PageBytes>>,
+}
+
+/// Models compare states by what they print: of all bytes those that are not zero are enough.
+impl fmt::Debug for MockView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let stored = |bytes: &PageBytes| {
+            let bytes = bytes.iter().copied().enumerate();
+            bytes.filter(|(_, byte)| *byte != 0).collect::<Vec<_>>()
+        };
+        for (number, page) in &self.pages {
+            let (bytes, twin) = (stored(&page.bytes), page.twin.as_deref().map(stored));
+            write!(f, "{number} {:?} {bytes:?} {twin:?} ", page.access)?;
+        }
+        Ok(())
+    }
+}
+
+impl MockView {
+    pub(crate) fn access(&self, page: PageNumber) -> Access {
+        self.pages
+            .get(&page)
+            .map_or(Access::None, |page| page.access)
+    }
+
+    /// What the program loads.
+    pub(crate) fn load(&self, page: PageNumber, offset: usize) -> Option<u8> {
+        let page = self.pages.get(&page)?;
+        (page.access >= Access::Read).then(|| page.bytes[offset])
+    }
+
+    /// The program stores; returns whether it may.
+    pub(crate) fn store(&mut self, page: PageNumber, offset: usize, value: u8) -> bool {
+        match self.pages.get_mut(&page) {
+            Some(page) if page.access == Access::Write => {
+                page.bytes[offset] = value;
+                true
+            }
+            _ => false,
+        }
+    }
+
+    fn page(&mut self, page: PageNumber) -> &mut Page {
+        self.pages.get_mut(&page).expect("it was filled")
+    }
+}
+
+impl View for MockView {
+    fn set_access(&mut self, range: PageRange, access: Access) {
+        self.set_access_calls += 1;
+        for number in range.pages() {
+            match self.pages.get_mut(&number) {
+                Some(page) => page.access = access,
+                None => assert_eq!(access, Access::None, "{number} was not filled"),
+            }
+        }
+    }
+
+    fn fill(&mut self, page: PageNumber, bytes: Option<&PageBytes>) {
+        let old = self.pages.insert(
+            page,
+            Page {
+                access: Access::None,
+                bytes: Box::new(bytes.copied().unwrap_or([0; PAGE_BYTES])),
+                twin: None,
+            },
+        );
+        assert!(old.is_none_or(|old| old.access == Access::None));
+    }
+
+    fn copy_out(&self, page: PageNumber, into: &mut PageBytes) {
+        *into = *self.pages[&page].bytes;
+    }
+
+    fn create_twin(&mut self, page: PageNumber) {
+        let page = self.page(page);
+        assert_ne!(page.access, Access::Write, "a twin is taken too late");
+        page.twin = Some(page.bytes.clone());
+    }
+
+    fn take_diff(&mut self, number: PageNumber, into: &mut DiffsBuilder) -> bool {
+        let page = self.page(number);
+        assert_ne!(
+            page.access,
+            Access::Write,
+            "a page changes beneath its diff"
+        );
+        let twin = page.twin.take().expect("it has a twin");
+        let (old, new) = (
+            twin.as_chunks::<CACHE_LINE_BYTES>().0,
+            page.bytes.as_chunks().0,
+        );
+        let mut changed = false;
+        for (line, (old, new)) in old.iter().zip(new).enumerate() {
+            let mask = (0..CACHE_LINE_BYTES).fold(0, |mask, offset| {
+                mask | u64::from(old[offset] != new[offset]) << offset
+            });
+            if mask != 0 {
+                into.push_cache_line(number, line, mask, new);
+                changed = true;
+            }
+        }
+        changed
+    }
+
+    fn apply(&mut self, diff: &PageDiff<'_>) {
+        let page = self.page(diff.page());
+        diff.apply(&mut page.bytes);
+        if let Some(twin) = &mut page.twin {
+            diff.apply(twin);
+        }
+    }
+
+    fn store(&mut self, page: PageNumber, offset: usize, bytes: &[u8]) {
+        self.page(page).bytes[offset..][..bytes.len()].copy_from_slice(bytes);
+    }
+
+    fn drop_twins(&mut self) {
+        self.pages.values_mut().for_each(|page| page.twin = None);
+    }
+}

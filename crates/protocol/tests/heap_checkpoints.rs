@@ -1,0 +1,243 @@
+//! A leader's checkpoints against a plain map of pages: whatever happens while one is collected, it
+//! holds the heap at its cut, and a leader that starts from it is the one that was.
+use std::collections::BTreeSet;
+
+use plurix_protocol::leader::{CheckpointSettings, Event};
+use plurix_protocol::{Span, Time};
+use plurix_wire::message::{PageRange, Request};
+use plurix_wire::{CheckpointStrategy, PAGE_BYTES, PageNumber};
+use proptest::prelude::*;
+use proptest::strategy::Strategy as Draw;
+
+use crate::harness::server::*;
+
+#[derive(Debug, Clone)]
+enum Op {
+    Commit {
+        session: usize,
+        page: u32,
+        offset: usize,
+        length: usize,
+        value: u8,
+    },
+    Fetch {
+        page: u32,
+    },
+    Collect {
+        max_pages: usize,
+    },
+    Finish {
+        succeeds: bool,
+    },
+    RequestCheckpoint,
+    AdvanceTime {
+        us: u64,
+    },
+    Join,
+    Leave {
+        session: usize,
+    },
+    Restart {
+        rolls_back: bool,
+    },
+}
+
+fn any_op() -> impl Draw<Value = Op> {
+    // Few pages are changed often, and all of them sometimes.
+    let page = prop_oneof![3 => 0..30u32, 1 => 0..PAGES];
+    let commit = (0..4usize, page, 0..PAGE_BYTES - 64, 1..64usize, any::<u8>());
+    prop_oneof![
+        40 => commit.prop_map(|(session, page, offset, length, value)| Op::Commit { session, page, offset, length, value }),
+        8 => (0..PAGES).prop_map(|page| Op::Fetch { page }),
+        25 => (1..12usize).prop_map(|max_pages| Op::Collect { max_pages }),
+        8 => any::<bool>().prop_map(|succeeds| Op::Finish { succeeds }),
+        4 => Just(Op::Finish { succeeds: true }),
+        3 => Just(Op::RequestCheckpoint),
+        10 => (1..30_000u64).prop_map(|us| Op::AdvanceTime { us }),
+        1 => Just(Op::Join),
+        1 => (0..4usize).prop_map(|session| Op::Leave { session }),
+        2 => (0..6u8).prop_map(|draw| Op::Restart { rolls_back: draw == 0 }),
+    ]
+}
+
+fn apply(server: &mut Server, op: &Op) {
+    let count = server.sessions.len();
+    match *op {
+        Op::Commit {
+            session,
+            page,
+            offset,
+            length,
+            value,
+        } => {
+            server.commit(session % count, page, offset, &vec![value; length]);
+            server.check_page(page);
+        }
+        Op::Fetch { page } => {
+            let snapshot = server.leader.last_commit();
+            let range = PageRange::new(PageNumber(page), 1);
+            server.request(
+                0,
+                Request::Fetch {
+                    range,
+                    snapshot,
+                    allow_follower_read: false,
+                },
+            );
+            server.check_page(page);
+        }
+        Op::Collect { max_pages } => server.collect(max_pages),
+        Op::Finish { succeeds } => drop(server.finish_checkpoint(succeeds)),
+        Op::RequestCheckpoint => server.handle(checkpoint_request()),
+        Op::AdvanceTime { us } => {
+            server.now = server.now + Span::from_micros(us);
+            server.handle(Event::Tick);
+            for session in 0..count {
+                server.request(session, Request::Heartbeat);
+            }
+        }
+        Op::Join if count < 4 => server.join(),
+        Op::Leave { session } if count > 1 => {
+            server.request(session % count, Request::Leave);
+            server.sessions.remove(session % count);
+        }
+        Op::Restart { rolls_back } => server.restart(rolls_back),
+        Op::Join | Op::Leave { .. } => {}
+    }
+    server.batches();
+}
+
+/// Ends the running checkpoint, and takes one more.
+fn finish_checkpoints(server: &mut Server) {
+    for _ in 0..2 {
+        while server.leader.is_checkpointing() {
+            server.leader.expedite_checkpoint();
+            server.collect(64);
+            server.finish_checkpoint(true);
+        }
+        server.handle(checkpoint_request());
+    }
+    server.leader.expedite_checkpoint();
+    while server.leader.is_checkpointing() {
+        server.collect(64);
+        server.finish_checkpoint(true);
+    }
+}
+
+fn run(strategy: CheckpointStrategy, ops: &[Op]) {
+    let mut server = Server::with_member(settings(strategy));
+    for op in ops {
+        apply(&mut server, op);
+    }
+    finish_checkpoints(&mut server);
+    (0..PAGES).for_each(|page| server.check_page(page));
+    // Nothing has changed since the checkpoint: each tick may drop pages until few are left.
+    (0..8).for_each(|_| server.handle(Event::Tick));
+    let resident = server.leader.status(server.now).cached_pages;
+    assert!(
+        resident <= RESIDENT_MAX as u64,
+        "{resident} pages in memory"
+    );
+    (0..PAGES).for_each(|page| server.check_page(page));
+    server.restart(false);
+    (0..PAGES).for_each(|page| server.check_page(page));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(300))]
+
+    #[test]
+    fn checkpoint_matches_heap_despite_concurrent_operations(
+        strategy in prop_oneof![
+            3 => Just(CheckpointStrategy::NonBlocking),
+            1 => Just(CheckpointStrategy::Blocking),
+            1 => Just(CheckpointStrategy::Log),
+        ],
+        ops in prop::collection::vec(any_op(), 1..400),
+    ) {
+        run(strategy, &ops);
+    }
+}
+
+/// A leader with `pages` changed pages, and a checkpoint of them that was begun.
+fn with_running_checkpoint(pages: u32) -> Server {
+    let mut server = Server::with_member(settings(CheckpointStrategy::NonBlocking));
+    for page in 0..pages {
+        server.commit(0, page, 0, &[1]);
+    }
+    server.handle(checkpoint_request());
+    assert!(server.running.is_some());
+    server
+}
+
+#[test]
+fn pages_of_failed_checkpoint_are_in_the_next_one() {
+    for collected in [1, 3, 10] {
+        let mut server = with_running_checkpoint(10);
+        server.leader.expedite_checkpoint();
+        server.collect(collected);
+        server.commit(0, 4, 9, &[2]);
+        assert!(server.finish_checkpoint(false));
+        server.handle(checkpoint_request());
+        server.leader.expedite_checkpoint();
+        server.collect(64);
+        let running = server.running.as_ref().unwrap();
+        let pages: BTreeSet<u32> = running.collected.keys().copied().collect();
+        assert_eq!(pages, (0..10).collect());
+    }
+}
+
+#[test]
+fn only_pages_modified_since_last_checkpoint_are_collected() {
+    let mut server = with_running_checkpoint(10);
+    server.leader.expedite_checkpoint();
+    server.commit(0, 7, 9, &[2]);
+    server.collect(64);
+    assert!(server.finish_checkpoint(true));
+    server.commit(0, 20, 0, &[3]);
+    server.handle(checkpoint_request());
+    server.collect(64);
+    let running = server.running.as_ref().unwrap();
+    let pages: Vec<u32> = running.collected.keys().copied().collect();
+    assert_eq!(pages, [7, 20]);
+}
+
+#[test]
+fn repeatedly_modified_page_is_collected_as_of_checkpoint() {
+    let mut server = with_running_checkpoint(3);
+    server.leader.expedite_checkpoint();
+    server.commit(0, 1, 0, &[5]);
+    server.commit(0, 1, 0, &[1]);
+    server.commit(0, 1, 0, &[6]);
+    // The check is in `collect`: page 1 as of the cut, once.
+    server.collect(64);
+    assert!(server.finish_checkpoint(true));
+}
+
+#[test]
+fn size_triggered_checkpoint_is_paced_by_write_rate() {
+    let mut settings = settings(CheckpointStrategy::NonBlocking);
+    settings.resident_pages_max = usize::MAX;
+    settings.checkpoint = Some(CheckpointSettings {
+        strategy: CheckpointStrategy::NonBlocking,
+        interval: Span::from_millis(3_600_000),
+        changed_bytes: 100 * PAGE_BYTES as u64,
+    });
+    let mut server = Server::with_member(settings);
+    for page in 0..100 {
+        server.now = Time(1 + u64::from(page) * 1_000_000);
+        server.commit(0, page, 0, &[1]);
+    }
+    server.handle(Event::Tick);
+    let started = server.now;
+    let remaining = |server: &mut Server| {
+        server.collect(1000);
+        100 - server.running.as_ref().unwrap().collected.len()
+    };
+    assert_eq!(remaining(&mut server), 100, "the cut has just been made");
+    server.now = started + Span::from_millis(25);
+    let half = remaining(&mut server);
+    assert!((40..=60).contains(&half), "{half} pages are left");
+    server.now = started + Span::from_millis(50);
+    assert_eq!(remaining(&mut server), 0);
+}

@@ -1,0 +1,183 @@
+//! Bytes that stay with their station: what is lost with it, and whom that takes back.
+
+use plurix_protocol::leader::{CheckpointSettings, Command, Event, Settings};
+use plurix_protocol::{Span, station};
+use plurix_wire::message::{SessionRejection, ToStation};
+use plurix_wire::{
+    CheckpointStrategy, Coherence, CommitNumber, Generation, PageNumber, StationCheckpoints,
+    WriteSet, WriteSetBuilder,
+};
+
+use crate::harness::cluster::*;
+
+/// Three stations whose commits stay with them, and the first checkpoint. The first two are of one `process`, if it has a
+/// number.
+fn cluster_with_process(process: u64, checkpoints: StationCheckpoints) -> Cluster {
+    let mut cluster = Cluster::new(0, |settings: &mut Settings| {
+        settings.coherence = Coherence::Invalidate;
+        settings.station_checkpoints = checkpoints;
+        settings.checkpoint = Some(CheckpointSettings {
+            strategy: CheckpointStrategy::NonBlocking,
+            interval: Span::from_millis(1 << 30),
+            changed_bytes: u64::MAX,
+        });
+    });
+    for process in [process, process, 0] {
+        cluster.join(station::Settings {
+            process,
+            ..station::Settings::default()
+        });
+    }
+    while !cluster.server.finish_checkpoint(true) {
+        cluster.server.collect(64);
+    }
+    cluster.handle_event(Event::Tick);
+    cluster.run();
+    cluster
+}
+
+fn cluster(checkpoints: StationCheckpoints) -> Cluster {
+    cluster_with_process(0, checkpoints)
+}
+
+/// A commit that writes `value` to both pages.
+fn write_two_pages(value: u8) -> WriteSet {
+    let mut writes = WriteSetBuilder::new();
+    for page in [1, 2] {
+        writes.push(PageNumber(page), 0, &[value]);
+    }
+    writes.finish()
+}
+
+fn commit(cluster: &mut Cluster, index: usize, writes: WriteSet) {
+    cluster.begin(index);
+    cluster.stations[index].commit(Vec::new(), writes);
+    cluster.run();
+    let outcome = cluster.stations[index].finish_commit(&mut cluster.memories[index]);
+    assert!(
+        matches!(outcome, station::Outcome::Committed(_)),
+        "{outcome:?}"
+    );
+}
+
+/// The first commit that was lost with its station alone.
+fn first_lost(cluster: &Cluster) -> Option<u64> {
+    match cluster.server.loss {
+        Some(Command::CommitsLost { first, .. }) => Some(first.0),
+        _ => None,
+    }
+}
+
+/// What a station sees of both pages, in one transaction.
+fn read_latest(cluster: &mut Cluster, index: usize, pages: &[u32]) -> Vec<u8> {
+    cluster.stations[index].request_latest();
+    cluster.run();
+    cluster.begin(index);
+    pages.iter().for_each(|page| cluster.fetch(index, *page));
+    let seen = pages
+        .iter()
+        .map(|page| cluster.memories[index].byte(*page, 0));
+    let seen = seen.map(|byte| byte.expect("it was fetched")).collect();
+    cluster.abort(index);
+    seen
+}
+
+#[test]
+fn failure_loses_only_the_stations_unobserved_commits() {
+    for checkpoints in StationCheckpoints::ALL {
+        let mut cluster = cluster(*checkpoints);
+        commit(&mut cluster, 0, write_two_pages(1));
+        assert_eq!(read_latest(&mut cluster, 1, &[1, 2]), [1, 1]);
+        commit(&mut cluster, 0, write_two_pages(2));
+        cluster.close(0, true);
+        assert_eq!(first_lost(&cluster), Some(2));
+        assert_eq!(read_latest(&mut cluster, 2, &[1, 2]), [1, 1]);
+    }
+}
+
+#[test]
+fn partly_observed_commit_forces_write_back_or_rollback() {
+    let mut independent = cluster(StationCheckpoints::Independent);
+    commit(&mut independent, 0, write_two_pages(1));
+    assert_eq!(read_latest(&mut independent, 1, &[1]), [1]);
+    independent.close(0, true);
+    assert_eq!(independent.server.loss, Some(Command::RollBack));
+
+    let mut induced = cluster(StationCheckpoints::Induced);
+    commit(&mut induced, 0, write_two_pages(1));
+    assert_eq!(read_latest(&mut induced, 1, &[1]), [1]);
+    induced.close(0, true);
+    assert_eq!(induced.server.loss, None);
+    assert_eq!(read_latest(&mut induced, 2, &[1, 2]), [1, 1]);
+}
+
+#[test]
+fn pending_fetch_gets_old_version_when_owner_fails() {
+    let mut cluster = cluster(StationCheckpoints::Induced);
+    commit(&mut cluster, 0, write_two_pages(1));
+    cluster.slow[0] = true;
+    cluster.stations[1].request_latest();
+    cluster.run();
+    cluster.begin(1);
+    let miss = cluster.stations[1].miss(PageNumber(1), &cluster.memories[1]);
+    assert_eq!(miss, station::Miss::Pending);
+    cluster.run();
+    cluster.close(0, true);
+    cluster.run();
+    cluster.fetch(1, 1);
+    assert_eq!(cluster.memories[1].byte(1, 0), Some(0));
+}
+
+#[test]
+fn timed_out_station_learns_its_commits_were_rolled_back() {
+    let mut cluster = cluster(StationCheckpoints::Induced);
+    commit(&mut cluster, 0, write_two_pages(1));
+    cluster.expire_session(0);
+    assert_eq!(first_lost(&cluster), Some(1));
+    cluster.slow[0] = true;
+    cluster.connect(0);
+    cluster.run();
+    let rejection = SessionRejection::RolledBack {
+        generation: Generation(0),
+        rollback_point: CommitNumber(0),
+    };
+    assert_eq!(cluster.pop_queued(0), Some(ToStation::Rejected(rejection)));
+}
+
+#[test]
+fn later_commit_of_a_process_is_not_visible_without_earlier_one() {
+    for checkpoints in StationCheckpoints::ALL {
+        let mut cluster = cluster_with_process(7, *checkpoints);
+        commit(&mut cluster, 0, write_two_pages(1));
+        commit(&mut cluster, 1, write_byte(3, 2));
+        assert_eq!(read_latest(&mut cluster, 2, &[3]), [2]);
+        cluster.close(0, true);
+        cluster.close(1, true);
+        match checkpoints {
+            StationCheckpoints::Independent => {
+                assert_eq!(cluster.server.loss, Some(Command::RollBack));
+            }
+            StationCheckpoints::Induced => {
+                assert_eq!(cluster.server.loss, None);
+                assert_eq!(read_latest(&mut cluster, 2, &[1, 2, 3]), [1, 1, 2]);
+            }
+        }
+    }
+}
+
+#[test]
+fn lost_commit_rolls_back_all_stations_of_the_process() {
+    let mut cluster = cluster_with_process(7, StationCheckpoints::Induced);
+    commit(&mut cluster, 0, write_two_pages(1));
+    cluster.slow[1] = true;
+    cluster.close(0, true);
+    cluster.run();
+    let last_message = std::iter::from_fn(|| cluster.pop_queued(1)).last();
+    assert!(
+        matches!(
+            last_message,
+            Some(ToStation::Rejected(SessionRejection::RolledBack { .. }))
+        ),
+        "{last_message:?}"
+    );
+}

@@ -1,0 +1,312 @@
+//! Pages that come from a slow disk: who needs one waits, with all that follows on the same connection, and
+//! nobody else does; what happens meanwhile is not lost.
+use plurix_protocol::Span;
+use plurix_protocol::leader::Event;
+use plurix_wire::message::{PageRange, Request, StreamItem};
+use plurix_wire::{CheckpointStrategy, CommitNumber, PAGE_BYTES, PageNumber};
+use proptest::prelude::*;
+
+use crate::harness::server::*;
+
+/// An answer that a station waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Reply {
+    Commit(u64),
+    Page(u32),
+    Latest,
+}
+
+/// What the leader answers, by session.
+fn replies(server: &mut Server) -> Vec<(usize, Reply)> {
+    let items = server.batches().into_iter();
+    let to_reply = |(connection, item)| {
+        let mut sessions = server.sessions.iter();
+        let session = sessions.position(|session| session.connection == connection)?;
+        let reply = match item {
+            StreamItem::Committed { sequence, .. } => Reply::Commit(sequence.0),
+            StreamItem::Page(page) => Reply::Page(page.page.0),
+            StreamItem::Latest => Reply::Latest,
+            StreamItem::Rejected { reason, .. } => panic!("refused: {reason:?}"),
+            _ => return None,
+        };
+        Some((session, reply))
+    };
+    items.filter_map(to_reply).collect()
+}
+
+/// Two sessions on a leader that has started from a checkpoint of `pages` pages. Only the last of them may be in
+/// memory: its commit was sent again.
+fn restarted(pages: u32) -> Server {
+    let mut server = Server::with_member(settings(CheckpointStrategy::NonBlocking));
+    server.join();
+    for page in 0..pages {
+        server.commit(0, page, 0, &[page as u8 + 1]);
+    }
+    server.handle(checkpoint_request());
+    while !server.finish_checkpoint(true) {
+        server.leader.expedite_checkpoint();
+        server.collect(64);
+    }
+    server.restart(false);
+    assert!(server.leader.pages_in_memory() <= 1);
+    server.batches();
+    server.is_slow = true;
+    server
+}
+
+fn fetch(server: &mut Server, session: usize, page: u32) {
+    let request = Request::Fetch {
+        range: PageRange::from(PageNumber(page)),
+        snapshot: server.leader.last_commit(),
+        allow_follower_read: false,
+    };
+    server.request(session, request);
+}
+
+/// The disk has all that was asked for.
+fn load_all(server: &mut Server) -> Vec<(usize, Reply)> {
+    let mut received = replies(server);
+    while !server.loads.is_empty() {
+        server.load(0);
+        server.run_commands();
+        received.extend(replies(server));
+    }
+    received
+}
+
+#[test]
+fn disk_read_blocks_only_the_requesting_station() {
+    let mut server = restarted(3);
+    fetch(&mut server, 0, 1);
+    server.request(0, Request::Latest);
+    assert_eq!(replies(&mut server), []);
+    server.commit(1, 100, 0, &[7]);
+    let sequence = server.sessions[1].sequence.0;
+    assert_eq!(replies(&mut server), [(1, Reply::Commit(sequence))]);
+    let expected = [(0, Reply::Page(1)), (0, Reply::Latest)];
+    assert_eq!(load_all(&mut server), expected);
+}
+
+#[test]
+fn parked_commit_is_dropped_on_disconnect_and_retried_once() {
+    let mut server = restarted(3);
+    let last_commit = server.leader.last_commit();
+    server.write(0, 1, 0, &[9]);
+    let connection = server.sessions[0].connection;
+    server.handle(Event::Closed {
+        connection,
+        process_exited: false,
+    });
+    load_all(&mut server);
+    assert_eq!(server.leader.last_commit(), last_commit);
+    server.resume(0, last_commit, Vec::new());
+    let (commit, _) = server.sessions[0].last_commit.clone().expect("it was sent");
+    for _ in 0..2 {
+        server.request(0, Request::Commit(commit.clone()));
+        let reply = Reply::Commit(commit.sequence.0);
+        assert_eq!(load_all(&mut server), [(0, reply)]);
+        assert_eq!(server.leader.last_commit(), last_commit.next());
+    }
+    server.check_page(1);
+}
+
+#[test]
+fn leave_takes_effect_despite_pending_disk_read() {
+    let mut server = restarted(3);
+    fetch(&mut server, 0, 1);
+    server.request(0, Request::Leave);
+    let connection = server.sessions[0].connection;
+    server.handle(Event::Closed {
+        connection,
+        process_exited: false,
+    });
+    assert_eq!(server.leader.status(server.now).stations.len(), 1);
+}
+
+#[test]
+fn announced_disconnect_keeps_membership() {
+    for has_pending_fetch in [false, true] {
+        let mut server = restarted(3);
+        if has_pending_fetch {
+            fetch(&mut server, 0, 1);
+        }
+        server.request(0, Request::Disconnect);
+        let connection = server.sessions[0].connection;
+        // On one host that would prove the death of another one.
+        let process_exited = true;
+        server.handle(Event::Closed {
+            connection,
+            process_exited,
+        });
+        assert_eq!(
+            server.leader.status(server.now).stations.len(),
+            2,
+            "{has_pending_fetch}"
+        );
+    }
+}
+
+#[test]
+fn cache_line_updates_are_sent_once_pages_are_loaded() {
+    let mut server = restarted(200);
+    server.resume(0, CommitNumber(0), vec![PageRange::new(PageNumber(0), 200)]);
+    let mut updates = Vec::new();
+    loop {
+        for (_, item) in server.batches() {
+            if let StreamItem::CacheLines(lines) = item {
+                let section = lines.writes.sections().next().expect("some lines");
+                updates.push((section.page().0, section.payload()[0]));
+            }
+        }
+        assert!(server.loads.len() <= 64, "a few at a time");
+        if server.loads.is_empty() {
+            break;
+        }
+        server.load(0);
+        server.run_commands();
+    }
+    let expected: Vec<_> = (0..200).map(|page| (page, page as u8 + 1)).collect();
+    assert_eq!(updates, expected);
+}
+
+#[test]
+fn commit_deferred_by_token_reloads_its_evicted_page() {
+    let mut server = restarted(60);
+    let attempt_us = 400_000;
+    server.request(1, Request::Token { attempt_us });
+    fetch(&mut server, 0, 1);
+    load_all(&mut server);
+    server.write(0, 1, 0, &[9]);
+    assert_eq!(server.leader.deferred_commits().0, 1);
+    // Others use so many pages that this one leaves memory.
+    for page in 2..60 {
+        fetch(&mut server, 1, page);
+        load_all(&mut server);
+    }
+    (0..3).for_each(|_| server.handle(Event::Tick));
+    let last_commit = server.leader.last_commit();
+    server.request(1, Request::ReturnToken);
+    assert_eq!(
+        (server.leader.last_commit(), server.loads.len()),
+        (last_commit, 1)
+    );
+    let sequence = server.sessions[0].sequence.0;
+    assert_eq!(load_all(&mut server), [(0, Reply::Commit(sequence))]);
+    server.check_page(1);
+}
+
+#[derive(Debug, Clone)]
+enum Op {
+    Write {
+        station: usize,
+        page: u32,
+        value: u8,
+    },
+    Fetch {
+        station: usize,
+        page: u32,
+    },
+    Latest {
+        station: usize,
+    },
+    Load {
+        index: usize,
+    },
+    Collect {
+        max_pages: usize,
+    },
+    Finish {
+        succeeds: bool,
+    },
+    RequestCheckpoint,
+    AdvanceTime {
+        us: u64,
+    },
+}
+
+fn any_op() -> impl Strategy<Value = Op> {
+    let page = || 0..80u32;
+    prop_oneof![
+        20 => (0..2usize, page(), any::<u8>()).prop_map(|(station, page, value)| Op::Write { station, page, value }),
+        10 => (0..2usize, page()).prop_map(|(station, page)| Op::Fetch { station, page }),
+        2 => (0..2usize).prop_map(|station| Op::Latest { station }),
+        30 => (0..100usize).prop_map(|index| Op::Load { index }),
+        15 => (1..12usize).prop_map(|max_pages| Op::Collect { max_pages }),
+        8 => any::<bool>().prop_map(|succeeds| Op::Finish { succeeds }),
+        3 => Just(Op::RequestCheckpoint),
+        5 => (1..30_000u64).prop_map(|us| Op::AdvanceTime { us }),
+    ]
+}
+
+/// Takes a step; returns the answer that somebody waits for then.
+fn apply(server: &mut Server, op: &Op) -> Option<(usize, Reply)> {
+    match *op {
+        Op::Write {
+            station,
+            page,
+            value,
+        } => {
+            let offset = usize::from(value) * 8 % PAGE_BYTES;
+            server.write(station, page, offset, &[value; 8]);
+            return Some((station, Reply::Commit(server.sessions[station].sequence.0)));
+        }
+        Op::Fetch { station, page } => {
+            fetch(server, station, page);
+            return Some((station, Reply::Page(page)));
+        }
+        Op::Latest { station } => {
+            server.request(station, Request::Latest);
+            return Some((station, Reply::Latest));
+        }
+        Op::Load { index } => {
+            if !server.loads.is_empty() {
+                server.load(index % server.loads.len());
+                server.run_commands();
+            }
+        }
+        Op::Collect { max_pages } => server.collect(max_pages),
+        Op::Finish { succeeds } => drop(server.finish_checkpoint(succeeds)),
+        Op::RequestCheckpoint => server.handle(checkpoint_request()),
+        Op::AdvanceTime { us } => {
+            server.now = server.now + Span::from_micros(us);
+            server.handle(Event::Tick);
+            (0..2).for_each(|station| server.request(station, Request::Heartbeat));
+        }
+    }
+    None
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(300))]
+
+    /// In whatever order pages come, and whatever checkpoints do with them meanwhile: each station has its
+    /// answers in the order in which it asked, and the heap is what the log says.
+    #[test]
+    fn replies_stay_in_order_with_a_slow_disk(
+        logged in prop::collection::vec((0..70u32, any::<u8>()), 0..20),
+        ops in prop::collection::vec(any_op(), 1..200),
+    ) {
+        let mut server = restarted(60);
+        // What these write is in the log alone when the next leader starts.
+        server.is_slow = false;
+        for (page, value) in logged {
+            server.commit(0, page, 4000, &[value]);
+        }
+        server.restart(false);
+        server.batches();
+        server.is_slow = true;
+        let (mut expected, mut received) = (Vec::new(), Vec::new());
+        for op in &ops {
+            expected.extend(apply(&mut server, op));
+            received.extend(replies(&mut server));
+        }
+        received.extend(load_all(&mut server));
+        for station in 0..2 {
+            let of_station = |all: &[(usize, Reply)]| -> Vec<_> {
+                all.iter().filter(|(session, _)| *session == station).copied().collect()
+            };
+            prop_assert_eq!(of_station(&received), of_station(&expected));
+        }
+        (0..PAGES).for_each(|page| server.check_page(page));
+    }
+}

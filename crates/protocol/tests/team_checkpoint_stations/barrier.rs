@@ -1,0 +1,138 @@
+//! A cut as one station takes it, with the others played by the test.
+use plurix_protocol::team::{Access, BarrierKind, Command, Peer, Placement, Settings};
+use plurix_wire::message::PageRange;
+use plurix_wire::message::peer::{FromCoordinator, Release, ToPeer, WeakMessage, WeakRelease};
+use plurix_wire::message::team_checkpoint::{CheckpointBarrier, CheckpointBase, SyncState};
+use plurix_wire::{CommitNumber, Interval, PageNumber, Rank};
+
+use super::PAGES;
+use crate::harness::mock_view::{self, MockView};
+
+/// The coordinator of a team of so many, which keeps the first pages.
+fn coordinator(size: u16) -> Peer<MockView> {
+    let settings = Settings {
+        // Only what is stored to is opened.
+        read_ahead: 1,
+        ..Settings::default()
+    };
+    mock_view::station((0, size), settings, (PAGES, 1, Placement::Block))
+}
+
+fn store(peer: &mut Peer<MockView>, page: u32) {
+    let ready = peer.access(PageNumber(page), Access::Write);
+    assert!(ready.expect("the team goes on"));
+    assert_eq!(peer.view().access(PageNumber(page)), Access::Write);
+}
+
+fn arrive_at_checkpoint(peer: &mut Peer<MockView>) {
+    let kind = BarrierKind::Checkpoint(CheckpointBase::Incremental(CommitNumber(0)));
+    peer.arrive(None, kind).expect("the team goes on");
+}
+
+#[test]
+fn write_protection_is_coalesced_across_protected_pages() {
+    let mut solo = coordinator(1);
+    let mut protection_calls = |pages: &[u32]| {
+        pages.iter().for_each(|page| store(&mut solo, *page));
+        let calls = solo.view().set_access_calls;
+        arrive_at_checkpoint(&mut solo);
+        assert_eq!(solo.poll(), Some(Command::OpenBarrier));
+        solo.open_barrier().expect("the team goes on");
+        let Some(Command::Checkpoint {
+            pages: shard_pages, ..
+        }) = solo.poll()
+        else {
+            panic!("the barrier is a cut");
+        };
+        assert_eq!(shard_pages, pages.len() as u64);
+        let is_protected = |page| solo.view().access(PageNumber(page)) < Access::Write;
+        assert!((0..PAGES).all(is_protected));
+        solo.view().set_access_calls - calls
+    };
+    assert_eq!(
+        protection_calls(&[0, 1, 2, 3, 4, 6]),
+        2,
+        "page 5 was never touched"
+    );
+    assert_eq!(protection_calls(&[0, 2, 4]), 1);
+    assert_eq!(protection_calls(&[0, 6]), 2);
+}
+
+/// The station keeps nothing, and gives the last page of a region its home.
+#[test]
+fn home_assigned_after_barrier_does_not_hide_unloaded_page() {
+    let region = (257, 1, Placement::FirstTouch);
+    let mut peer = mock_view::station((1, 2), Settings::default(), region);
+    peer.restore(SyncState::default());
+    let cumulative = |number| CheckpointBase::Cumulative(CommitNumber(number));
+    let mut checkpoint_with = |incoming: Option<ToPeer>, interval: u32| {
+        let arrived = peer.arrive(None, BarrierKind::PhaseEnd);
+        arrived.expect("the team goes on");
+        let release = FromCoordinator::Release(Release {
+            interval: Interval(u64::from(interval)),
+            checkpoint: Some(CheckpointBarrier {
+                ordinal: interval,
+                base: cumulative(5),
+            }),
+            weak: WeakRelease {
+                diffs_expected: vec![0; 2],
+                ..WeakRelease::default()
+            },
+            ..Release::default()
+        });
+        for message in incoming.into_iter().chain([release.into()]) {
+            let result = peer.handle(Rank(0), message);
+            result.expect("the team goes on");
+        }
+        let mut bases = std::iter::from_fn(|| peer.poll()).filter_map(|command| match command {
+            Command::Checkpoint {
+                barrier: checkpoint,
+                ..
+            } => Some(checkpoint.base),
+            _ => None,
+        });
+        bases.next()
+    };
+    assert_eq!(
+        checkpoint_with(None, 0),
+        Some(cumulative(5)),
+        "nobody has the page"
+    );
+    let claim = WeakMessage::Claim {
+        interval: Interval(2),
+        range: PageRange::new(PageNumber(256), 1),
+    };
+    assert_eq!(checkpoint_with(Some(claim.into()), 1), Some(cumulative(5)));
+    assert_eq!(
+        checkpoint_with(None, 2),
+        Some(cumulative(0)),
+        "the other one knows"
+    );
+}
+
+#[test]
+fn coordinator_releases_peers_before_write_protecting() {
+    let mut peer = coordinator(2);
+    store(&mut peer, 0);
+    let mut other = Peer::new(Rank(1), 2, Settings::default(), MockView::default());
+    let arrived = other.arrive(None, BarrierKind::PhaseEnd);
+    arrived.expect("the team goes on");
+    let Some(Command::Send(Rank(0), arrival)) = other.poll() else {
+        panic!("who arrives tells the coordinator");
+    };
+    let result = peer.handle(Rank(1), arrival);
+    result.expect("the team goes on");
+    arrive_at_checkpoint(&mut peer);
+    let Some(Command::Send(Rank(1), ToPeer::FromCoordinator(message))) = peer.poll() else {
+        panic!("the other one is told first");
+    };
+    assert!(
+        matches!(message, FromCoordinator::Release(_)),
+        "{message:?}"
+    );
+    assert_eq!(peer.poll(), Some(Command::OpenBarrier));
+    let state = |peer: &Peer<MockView>| (peer.interval(), peer.view().access(PageNumber(0)));
+    assert_eq!(state(&peer), (Interval(0), Access::Write));
+    peer.open_barrier().expect("the team goes on");
+    assert_eq!(state(&peer), (Interval(1), Access::Read));
+}

@@ -1,0 +1,252 @@
+//! Recovery lines as stations cut them: whatever happens behind a barrier, and however slowly pages are
+//! collected, what comes together is the memory at the barrier.
+
+mod barrier;
+use std::collections::BTreeMap;
+
+use plurix_protocol::team::{Access, Placement, Settings};
+use plurix_wire::message::PageRange;
+use plurix_wire::message::team_checkpoint::{CheckpointBase, SyncState};
+use plurix_wire::{CommitNumber, PAGE_BYTES, PageNumber, Rank, SyncId};
+use proptest::prelude::*;
+
+use crate::harness::team::{Memory, Team};
+
+const PAGES: u32 = 8;
+const SIZE: usize = 3;
+const FLAG: SyncId = SyncId(3);
+const COUNTER: SyncId = SyncId(4);
+
+fn team_of(placement: Placement, block_pages: u32, start: Option<(Memory, SyncState)>) -> Team {
+    let settings = Settings {
+        read_ahead: 2,
+        max_in_flight: 3,
+        diff_batch_bytes: 100,
+        ..Settings::default()
+    };
+    Team::new(
+        SIZE as u16,
+        &settings,
+        (PAGES, block_pages, placement),
+        start,
+    )
+}
+
+/// Each station stores to bytes of its own.
+fn store(team: &mut Team, station: usize, page: PageNumber, value: u8) {
+    if !team.is_at_phase_end(station) {
+        team.store(station, page, station, value);
+    }
+}
+
+fn run_ops(team: &mut Team, ops: Vec<Op>) {
+    for op in ops {
+        match op {
+            Op::Store(station, page, value) => store(team, station, PageNumber(page), value),
+            Op::Deliver(choice) => drop(team.deliver(choice)),
+            Op::Arrive(station) => team.end_phase(station),
+            Op::Collect(station, max_pages) => team.collect(station, max_pages),
+        }
+    }
+    while team.deliver(0) {}
+    team.finish_phase();
+}
+
+#[derive(Debug, Clone)]
+enum Op {
+    Store(usize, u32, u8),
+    Deliver(usize),
+    Arrive(usize),
+    Collect(usize, usize),
+}
+
+fn op() -> impl Strategy<Value = Op> {
+    prop_oneof![
+        4 => (0..SIZE, 0..PAGES, 1..u8::MAX).prop_map(|(station, page, value)| Op::Store(station, page, value)),
+        6 => (0..8_usize).prop_map(Op::Deliver),
+        2 => (0..SIZE).prop_map(Op::Arrive),
+        4 => (0..SIZE, 1..3_usize).prop_map(|(station, max_pages)| Op::Collect(station, max_pages)),
+    ]
+}
+
+fn placement() -> impl Strategy<Value = Placement> {
+    prop_oneof![
+        Just(Placement::FirstTouch),
+        Just(Placement::Block),
+        Just(Placement::Cyclic(2)),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn checkpoint_equals_memory_at_the_barrier(
+        placement in placement(),
+        block_pages in prop_oneof![Just(1_u32), Just(2), Just(4)],
+        ops in proptest::collection::vec(op(), 1..200),
+    ) {
+        let mut team = team_of(placement, block_pages, None);
+        run_ops(&mut team, ops);
+        // All come together once more, and nothing is left out.
+        (0..SIZE).for_each(|station| team.collect(station, 100));
+        team.checkpoint_all();
+        prop_assert!(team.committed > 0);
+
+        // Another team goes on from there.
+        let checkpoint_memory = team.checkpoint_memory.clone();
+        let mut next = team_of(placement, block_pages, Some((checkpoint_memory, SyncState::default())));
+        for page in (0..PAGES).map(PageNumber) {
+            let station = page.0 as usize % SIZE;
+            next.wait_for_access(station, page, Access::Read);
+            let bytes = team.barrier_memory.get(&page).map_or(0, |bytes| bytes[station]);
+            prop_assert_eq!(next.stations[station].view().load(page, station), Some(bytes));
+        }
+        store(&mut next, 1, PageNumber(3), 77);
+        next.checkpoint_all();
+        store(&mut next, 2, PageNumber(3), 78);
+        next.checkpoint_all();
+        prop_assert_eq!(next.committed, 2);
+    }
+
+    #[test]
+    fn checkpoint_needs_no_base_once_all_pages_are_loaded(
+        placement in placement(),
+        block_pages in prop_oneof![Just(1_u32), Just(2), Just(4)],
+        filled in 0..PAGES,
+        ops in proptest::collection::vec(op(), 1..200),
+    ) {
+        let page = |page| (PageNumber(page), Box::new([page as u8 + 1; PAGE_BYTES]));
+        let checkpoint_memory: Memory = (filled..PAGES).map(page).collect();
+        let mut team = team_of(placement, block_pages, Some((checkpoint_memory, SyncState::default())));
+        run_ops(&mut team, ops);
+        (0..SIZE).for_each(|station| team.collect(station, 100));
+        // What has never been loaded is asked for once more.
+        for page in (0..PAGES).map(PageNumber) {
+            team.wait_for_access(2, page, Access::Read);
+        }
+        team.checkpoint_all();
+        team.base = CheckpointBase::Cumulative(team.start);
+        team.checkpoint_all();
+        prop_assert!(!team.needs_base_checkpoint());
+    }
+}
+
+#[test]
+fn station_with_unloaded_pages_needs_the_base_checkpoint() {
+    let dependent_stations = |team: &mut Team| -> Vec<usize> {
+        team.base = CheckpointBase::Cumulative(team.start);
+        team.checkpoint_all();
+        let needs_base = |station: &usize| {
+            let checkpoint = team.checkpoints[*station].expect("it was one");
+            checkpoint.base == CheckpointBase::Cumulative(team.start)
+        };
+        (0..SIZE).filter(needs_base).collect()
+    };
+    let resumed_team =
+        |placement| team_of(placement, 1, Some((Memory::new(), SyncState::default())));
+    let mut team = resumed_team(Placement::Block);
+    assert_eq!(dependent_stations(&mut team), [0, 1, 2]);
+    // Whoever reads a page has its home load it.
+    (0..6).for_each(|page| team.wait_for_access(2, PageNumber(page), Access::Read));
+    assert_eq!(dependent_stations(&mut team), [2]);
+    (6..PAGES).for_each(|page| team.wait_for_access(0, PageNumber(page), Access::Read));
+    assert_eq!(dependent_stations(&mut team), [0; 0]);
+
+    // What nobody keeps is lacking at the one who gives homes.
+    let mut team = resumed_team(Placement::FirstTouch);
+    (0..6).for_each(|page| team.wait_for_access(1, PageNumber(page), Access::Read));
+    assert_eq!(dependent_stations(&mut team), [0]);
+    (6..PAGES).for_each(|page| team.wait_for_access(2, PageNumber(page), Access::Write));
+    assert_eq!(dependent_stations(&mut team), [0; 0]);
+}
+
+#[test]
+fn write_after_barrier_does_not_affect_checkpoint() {
+    let mut team = team_of(Placement::Block, 1, None);
+    store(&mut team, 0, PageNumber(0), 1);
+    team.finish_phase();
+    store(&mut team, 0, PageNumber(0), 2);
+    store(&mut team, 1, PageNumber(0), 3);
+    (0..SIZE).for_each(|station| team.collect(station, 1));
+    assert_eq!(team.committed, 1);
+    assert_eq!(team.checkpoint_memory[&PageNumber(0)][..2], [1, 0]);
+    team.checkpoint_all();
+    assert_eq!(team.checkpoint_memory[&PageNumber(0)][..2], [2, 3]);
+}
+
+#[test]
+fn superseded_checkpoint_cannot_be_collected() {
+    let mut team = team_of(Placement::Block, 1, None);
+    store(&mut team, 0, PageNumber(0), 1);
+    team.finish_phase();
+    let first = team.checkpoints[0].expect("it was one");
+    team.finish_phase();
+    let second = team.checkpoints[0].expect("another one");
+    let peer = &mut team.stations[0];
+    assert!(peer.collect(first, 9).is_none());
+    assert_eq!(
+        second.base,
+        CheckpointBase::Cumulative(CommitNumber(0)),
+        "some pages were lost"
+    );
+    let (pages, is_last) = peer.collect(second, 9).expect("it is the last");
+    assert!(is_last);
+    assert_eq!(
+        pages.len(),
+        1,
+        "one page has bytes, and did not change since"
+    );
+}
+
+#[test]
+fn unmodified_pages_are_not_uploaded_again() {
+    let mut team = team_of(Placement::Block, 1, None);
+    store(&mut team, 0, PageNumber(0), 1);
+    store(&mut team, 0, PageNumber(1), 1);
+    team.checkpoint_all();
+    store(&mut team, 0, PageNumber(1), 2);
+    team.finish_phase();
+    let checkpoint = team.checkpoints[0].expect("it was one");
+    let (pages, _) = team.stations[0]
+        .collect(checkpoint, 9)
+        .expect("it is the last");
+    let ranges: Vec<PageRange> = pages.iter().map(|pages| pages.range).collect();
+    assert_eq!(ranges, [PageRange::from(PageNumber(1))]);
+}
+
+/// The flag's changes are applied only after everybody has come to the barrier.
+#[test]
+fn flag_set_before_barrier_is_in_the_checkpoint() {
+    let mut team = team_of(Placement::Block, 1, None);
+    // The last station changes what the second one keeps, and raises a flag.
+    let page = PageNumber(PAGES / 2);
+    store(&mut team, 2, page, 9);
+    while team.deliver(0) {}
+    let peer = &mut team.stations[2];
+    let result = peer.set_flag(FLAG, 4);
+    result.expect("the team goes on");
+    let ticket = peer.add(COUNTER, 5);
+    let ticket = ticket.expect("the team goes on");
+    team.run_commands();
+    (0..SIZE).for_each(|station| team.end_phase(station));
+    // What has to do with the coordinator first, the second station's pages last.
+    let late = (Rank(2), Rank(1));
+    let diffs = team.links.remove(&late).expect("changes are under way");
+    while team.deliver(0) {}
+    team.links.insert(late, diffs);
+    while team.deliver(0) {}
+    assert_eq!(team.stations[2].take_previous_value(ticket), Some(0));
+    let sync_state = team.sync_state.clone().expect("it was a cut");
+    assert_eq!(sync_state.flags, BTreeMap::from([(FLAG, 4)]));
+    assert_eq!(sync_state.counters, BTreeMap::from([(COUNTER, 5)]));
+
+    // Whoever goes on from there need not wait for it.
+    let mut next = team_of(Placement::Block, 1, Some((Memory::new(), sync_state)));
+    let peer = &mut next.stations[1];
+    let first = peer.poll_flag(FLAG, 4);
+    assert_eq!(first, Ok(false), "it has to be asked");
+    while next.deliver(0) {}
+    let peer = &mut next.stations[1];
+    assert_eq!(peer.poll_flag(FLAG, 4), Ok(true));
+}

@@ -1,0 +1,222 @@
+//! Who waits for a change is woken by it at once, and by nothing else.
+use plurix_protocol::station::{Miss, Settings};
+use plurix_wire::message::PageCacheLines;
+use plurix_wire::{CacheLineMask, PageNumber, WriteSet, WriteSetBuilder};
+
+use crate::harness::cluster::{Cluster, read_first_cache_line, write_byte};
+
+const PAGE: u32 = 3;
+
+/// Station 0 runs a transaction that has read the first line of the page.
+fn read(cluster: &mut Cluster) {
+    cluster.begin(0);
+    cluster.fetch(0, PAGE);
+}
+
+fn watch(cluster: &mut Cluster) {
+    cluster.stations[0].abort_until_change(&read_first_cache_line(PAGE), &mut cluster.memories[0]);
+    cluster.run();
+}
+
+fn has_fired(cluster: &Cluster) -> bool {
+    cluster.stations[0].has_watch_fired()
+}
+
+/// Eight bytes in the second line of the page.
+fn second_cache_line() -> WriteSet {
+    let mut builder = WriteSetBuilder::new();
+    builder.push(PageNumber(PAGE), 64, &[1; 8]);
+    builder.finish()
+}
+
+fn write_second_cache_line(cluster: &mut Cluster) {
+    cluster.begin(1);
+    cluster.stations[1].commit(Vec::new(), second_cache_line());
+    cluster.run();
+    cluster.stations[1].finish_commit(&mut cluster.memories[1]);
+}
+
+#[test]
+fn watch_fires_without_batching_delay() {
+    let mut cluster = Cluster::new(2, |_| {});
+    read(&mut cluster);
+    watch(&mut cluster);
+    assert!(!has_fired(&cluster));
+    // No time passes: what nobody waits for would be held back.
+    cluster.write(1, PAGE, 7);
+    assert!(has_fired(&cluster));
+    cluster.begin(0);
+    assert_eq!(cluster.memories[0].byte(PAGE, 0), Some(7));
+}
+
+#[test]
+fn change_between_snapshot_and_watch_fires() {
+    for has_arrived in [true, false] {
+        let mut cluster = Cluster::new(2, |_| {});
+        read(&mut cluster);
+        cluster.write(1, PAGE, 7);
+        if has_arrived {
+            cluster.flush_delayed();
+        }
+        watch(&mut cluster);
+        assert!(has_fired(&cluster), "arrived: {has_arrived}");
+        cluster.begin(0);
+        assert_eq!(cluster.memories[0].byte(PAGE, 0), Some(7));
+    }
+}
+
+#[test]
+fn delta_attached_to_fetched_page_fires() {
+    let mut cluster = Cluster::new(2, |_| {});
+    cluster.begin(0);
+    cluster.write(1, PAGE, 7);
+    // The page is served as of the snapshot, and what came since is known to the station.
+    while cluster.stations[0].miss(PageNumber(PAGE), &cluster.memories[0]) == Miss::Pending {
+        cluster.run();
+    }
+    assert_eq!(cluster.memories[0].byte(PAGE, 0), Some(0));
+    watch(&mut cluster);
+    assert!(has_fired(&cluster));
+}
+
+#[test]
+fn changes_to_other_cache_lines_never_fire() {
+    let mut cluster = Cluster::new(2, |_| {});
+    read(&mut cluster);
+    watch(&mut cluster);
+    for other in 0..20 {
+        write_second_cache_line(&mut cluster);
+        cluster.write(1, PAGE + 1 + other, 1);
+        cluster.flush_delayed();
+    }
+    assert!(!has_fired(&cluster));
+    cluster.write(1, PAGE, 7);
+    assert!(has_fired(&cluster), "it still hears at once");
+}
+
+#[test]
+fn collapsed_queue_fires_like_individual_updates() {
+    let mut cluster = Cluster::new(0, |_| {});
+    cluster.join(Settings {
+        queue_bytes_max: 1,
+        ..Settings::default()
+    });
+    cluster.join(Settings::default());
+    read(&mut cluster);
+    watch(&mut cluster);
+    for _ in 0..20 {
+        write_second_cache_line(&mut cluster);
+        cluster.flush_delayed();
+    }
+    assert!(!has_fired(&cluster));
+    cluster.write(1, PAGE, 7);
+    cluster.flush_delayed();
+    assert!(has_fired(&cluster));
+}
+
+#[test]
+fn watch_fires_only_for_complete_batch_group() {
+    let mut cluster = Cluster::new(2, |settings| settings.batch_bytes = 1);
+    read(&mut cluster);
+    watch(&mut cluster);
+    cluster.slow[0] = true;
+    cluster.write(1, PAGE, 7);
+    write_second_cache_line(&mut cluster);
+    cluster.flush_delayed();
+    let batches = cluster.queued_messages(0);
+    assert!(batches > 1, "each change in a batch of its own");
+    for _ in 1..batches {
+        cluster.deliver_queued(0, 1);
+        let before = has_fired(&cluster);
+        let snapshot = cluster.stations[0].snapshot();
+        if before {
+            assert!(cluster.begin(0) > snapshot, "woken for something to see");
+            return;
+        }
+    }
+    cluster.deliver_queued(0, 1);
+    assert!(has_fired(&cluster));
+}
+
+#[test]
+fn reconnect_fires_only_if_a_change_was_missed() {
+    let mut cluster = Cluster::new(2, |_| {});
+    read(&mut cluster);
+    cluster.abort(0);
+    read(&mut cluster);
+    watch(&mut cluster);
+    cluster.reconnect(0);
+    assert!(!has_fired(&cluster));
+    cluster.write(1, PAGE, 7);
+    assert!(has_fired(&cluster), "the wish outlives the connection");
+    read(&mut cluster);
+    watch(&mut cluster);
+    cluster.slow[0] = true;
+    cluster.write(1, PAGE, 8);
+    cluster.slow[0] = false;
+    assert!(!has_fired(&cluster));
+    cluster.reconnect(0);
+    assert!(has_fired(&cluster));
+}
+
+#[test]
+fn eviction_or_new_incarnation_fires() {
+    let mut cluster = Cluster::new(2, |_| {});
+    read(&mut cluster);
+    cluster.abort(0);
+    read(&mut cluster);
+    watch(&mut cluster);
+    let (station, memory) = (&mut cluster.stations[0], &mut cluster.memories[0]);
+    station.evict([PageNumber(PAGE)], memory);
+    assert!(has_fired(&cluster), "evicted");
+    read(&mut cluster);
+    watch(&mut cluster);
+    assert!(!has_fired(&cluster));
+    cluster.expire_session(0);
+    cluster.reconnect(0);
+    cluster.reconnect(0);
+    assert!(has_fired(&cluster), "taken for dead, and begun anew");
+}
+
+#[test]
+fn transaction_of_ended_incarnation_does_not_wait() {
+    let mut cluster = Cluster::new(2, |_| {});
+    read(&mut cluster);
+    cluster.expire_session(0);
+    cluster.reconnect(0);
+    cluster.reconnect(0);
+    watch(&mut cluster);
+    assert!(has_fired(&cluster));
+}
+
+#[test]
+fn only_cache_lines_in_read_set_are_watched() {
+    let mut cluster = Cluster::new(2, |_| {});
+    read(&mut cluster);
+    let reads = [PageCacheLines::new(PageNumber(PAGE), CacheLineMask(0b10))];
+    let (station, memory) = (&mut cluster.stations[0], &mut cluster.memories[0]);
+    station.abort_until_change(&reads, memory);
+    cluster.begin(1);
+    cluster.stations[1].commit(Vec::new(), write_byte(PAGE, 7));
+    cluster.flush_delayed();
+    cluster.stations[1].finish_commit(&mut cluster.memories[1]);
+    assert!(!has_fired(&cluster));
+    write_second_cache_line(&mut cluster);
+    assert!(has_fired(&cluster));
+}
+
+#[test]
+fn watch_works_when_read_set_exceeds_cache() {
+    let mut cluster = Cluster::new(0, |_| {});
+    cluster.join(Settings {
+        cache_pages_max: 1,
+        ..Settings::default()
+    });
+    cluster.join(Settings::default());
+    read(&mut cluster);
+    cluster.fetch(0, PAGE + 1);
+    watch(&mut cluster);
+    assert!(!has_fired(&cluster));
+    cluster.write(1, PAGE, 7);
+    assert!(has_fired(&cluster));
+}

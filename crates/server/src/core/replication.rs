@@ -1,0 +1,421 @@
+//! The core of one of several page servers: what its [`Replica`] wants is done to leader and store.
+//!
+//! ```text
+//!   another server's records ─► Replica ─► Append ─► Store, then Leader, which replays
+//!   a station's commit ─► Leader ─► Append ─► Store, then Replica, which sends it on
+//!                            ▲                              │
+//!                            └── Logged: a majority has it ─┘
+//! ```
+
+use std::collections::BTreeMap;
+
+use plurix_protocol::Time;
+use plurix_protocol::leader::{Event, Settings};
+use plurix_protocol::replication::{self, Command, HardState, InitialState, Replica};
+use plurix_store::{AppendError, Disk, LogSpace, Recovered, Store};
+use plurix_wire::message::replication::{LogId, ToServer};
+use plurix_wire::message::{
+    CheckpointStatus, FETCH_PAGES_MAX, FollowerPages, PageRange, ServerStatus,
+};
+use plurix_wire::mutant::{self, Mutant};
+use plurix_wire::server_membership::Role;
+use plurix_wire::wal_record::{Body, Record};
+use plurix_wire::{Durability, ServerId, Term};
+
+use super::{Core, Output};
+use crate::{ServerError, recovery};
+
+/// What a page server knows of itself when it begins beside others.
+#[derive(Debug, Clone)]
+pub struct ReplicaConfig {
+    /// Its number, unless its directory has one.
+    pub id: ServerId,
+    /// Where the others reach it.
+    pub address: String,
+    /// All that may belong to the cluster.
+    pub servers: Vec<String>,
+    /// Its heap is that of the cluster, and no other server has it yet.
+    pub is_founder: bool,
+    /// It never leads, as a witness: for the simulator, whose witnesses have a heap all the same.
+    pub is_witness: bool,
+    /// Bounds and times.
+    pub settings: replication::Settings,
+}
+
+impl<D: Disk> Core<D> {
+    /// Begins as one of several page servers: reads the log, which is cut if it was not the others', and follows.
+    /// The store's options say that it [`is_replicated`](plurix_store::Options::is_replicated).
+    pub fn join(
+        store: Store<D>,
+        mut settings: Settings,
+        pages_per_iteration: usize,
+        now: Time,
+        config: ReplicaConfig,
+    ) -> Result<(Self, Recovered), ServerError> {
+        settings.is_replicated = true;
+        let found = store.hard_state()?;
+        let mut core = Self::open(store, settings, pages_per_iteration)?;
+        let mut base = LogId {
+            term: core.leader.term(),
+            index: core.leader.records(),
+        };
+        let checkpoint = base.index;
+        let (mut number, servers) = (core.leader.last_commit(), core.leader.servers().clone());
+        let mut hard_state = found.unwrap_or(HardState {
+            id: config.id,
+            is_founder: config.is_founder,
+            ..HardState::default()
+        });
+        let limit = hard_state
+            .truncate_to
+            .map(|index| index.saturating_sub(base.index));
+        let mut records = Vec::new();
+        let Self {
+            store,
+            stored,
+            leader,
+            ..
+        } = &mut core;
+        let recovered = recovery::replay(store, stored, leader, limit, |record| {
+            records.push(record.clone());
+        })?;
+        // Others may lack a little more than what the newest checkpoint leaves in the log. What comes before a change
+        // of the servers would need another list of them.
+        let mut earlier = store.records_before_base(recovered.records);
+        let is_change = |record: &Record| matches!(record.body, Body::Servers(_));
+        let begin = earlier.iter().rposition(is_change).unwrap_or(0);
+        if let Some(first) = earlier.get(begin) {
+            base = LogId {
+                term: first.stamp.term,
+                index: base.index - (earlier.len() - begin - 1) as u64,
+            };
+            number = first.stamp.number;
+            records.splice(0..0, earlier.drain(begin + 1..));
+        }
+        let was_synced = hard_state
+            .synced
+            .is_some_and(|synced| synced <= leader.records());
+        hard_state.is_recovering |= recovered.new_generation.is_some() && !was_synced;
+        hard_state.term = hard_state.term.max(Term(store.next_term().0 - 1));
+        (hard_state.truncate_to, hard_state.synced) = (None, None);
+        // Before the store forgets on which boot it was written.
+        store
+            .save_hard_state(&hard_state)
+            .map_err(AppendError::Identity)?;
+        store.start_following().map_err(AppendError::Identity)?;
+        let start = InitialState {
+            hard_state,
+            address: config.address,
+            invited: config.servers,
+            generation: store.newest_generation(),
+            base,
+            number,
+            servers,
+            checkpoint,
+            records,
+            is_witness: config.is_witness,
+        };
+        core.replica = Some(Replica::new(now, start, config.settings));
+        Ok((core, recovered))
+    }
+
+    /// Tells the replica what has happened between the servers; what follows comes out of
+    /// [`poll`](Self::poll).
+    ///
+    /// # Panics
+    /// If this is the only page server.
+    pub fn handle_replica_event(
+        &mut self,
+        now: Time,
+        event: replication::Event,
+    ) -> Result<(), ServerError> {
+        let connected = match &event {
+            replication::Event::Message(server, ToServer::Checkpointed(checkpoint)) => {
+                self.on_peer_checkpoint(now, *server, CheckpointStatus::clone(checkpoint));
+                return Ok(());
+            }
+            replication::Event::Connected { server, .. } => Some(*server),
+            _ => None,
+        };
+        // What the leader has ordered comes before what the replica may want to write.
+        self.execute_commands(now)?;
+        self.replica_mut().handle(now, event);
+        self.execute_replica_commands(now)?;
+        connected
+            .into_iter()
+            .for_each(|it| self.send_checkpoint_status(it));
+        Ok(())
+    }
+
+    /// Sends the other servers what this turn has written.
+    pub fn replicate(&mut self, now: Time) -> Result<(), ServerError> {
+        self.execute_commands(now)?;
+        self.replica_mut().flush(now);
+        self.execute_replica_commands(now)?;
+        // While it travels. No answer is heard before this server has it on disk, too.
+        self.sync_if_durable()
+    }
+
+    /// Brings on disk what this leader has written, if that is promised.
+    fn sync_if_durable(&mut self) -> Result<(), ServerError> {
+        let has_unsynced_records = std::mem::take(&mut self.has_unsynced_records);
+        if has_unsynced_records && self.store.durability() == Durability::Durable {
+            self.store.sync()?;
+        }
+        Ok(())
+    }
+
+    fn replica_mut(&mut self) -> &mut Replica {
+        self.replica
+            .as_mut()
+            .expect("there are several page servers")
+    }
+
+    fn execute_replica_commands(&mut self, now: Time) -> Result<(), ServerError> {
+        while let Some(command) = self.replica_mut().poll() {
+            match command {
+                Command::SaveHardState(hard_state) => self
+                    .store
+                    .save_hard_state(&hard_state)
+                    .map_err(AppendError::Identity)?,
+                Command::Append(records) => self.append_from_leader(now, records)?,
+                Command::Send(server, message) => {
+                    self.outputs
+                        .push_back(Output::SendServer { server, message });
+                }
+                Command::BecomeLeader { term, generation } => {
+                    self.leader.start(now, term, generation);
+                    self.execute_commands(now)?;
+                    self.outputs.push_back(Output::BecameLeader(term));
+                    self.replica_mut().flush(now);
+                }
+                Command::LogServers(servers) => {
+                    self.leader.log_servers(servers);
+                    self.execute_commands(now)?;
+                    self.replica_mut().flush(now);
+                }
+                Command::Committed { number, .. } => {
+                    if self.is_leader() {
+                        if self.replica_mut().is_sole_voter() {
+                            self.sync_if_durable()?;
+                        }
+                        self.handle(now, Event::Logged(number));
+                    }
+                }
+                Command::Restart => self.outputs.push_back(Output::Restart),
+                Command::RequestSnapshot(from) => {
+                    self.outputs.push_back(Output::FetchSnapshot(from))
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends records of the leader, and replays them.
+    fn append_from_leader(&mut self, now: Time, records: Vec<Record>) -> Result<(), ServerError> {
+        for record in records {
+            self.wait_for_log_space(now, record.encoded_bytes() as u64)?;
+            self.store.append(&record)?;
+            let (store, stored) = (&mut self.store, &self.stored);
+            self.leader.replay_with(&record, |page| {
+                recovery::load(store, stored, page).map_err(ServerError::from)
+            })?;
+            self.outputs.push_back(Output::Appended(record));
+        }
+        if self.store.durability() == Durability::Durable {
+            self.store.sync()?;
+        }
+        Ok(())
+    }
+
+    /// Pages as this server has them, for a station that the leader has sent here; none if the log may go on otherwise
+    /// than the leader's.
+    pub fn serve_follower_read(
+        &mut self,
+        ranges: &[PageRange],
+    ) -> Result<FollowerPages, ServerError> {
+        let matched_term = self.replica.as_ref().and_then(Replica::matched_term);
+        let mut response = FollowerPages {
+            term: matched_term.unwrap_or_default(),
+            generation: self.leader.generation(),
+            through: self.leader.last_commit(),
+            pages: Vec::new(),
+        };
+        let pages = ranges.iter().copied().flat_map(PageRange::pages);
+        let limit = matched_term.map_or(0, |_| FETCH_PAGES_MAX as usize);
+        for page in pages.take(limit) {
+            let (store, stored) = (&mut self.store, &self.stored);
+            let copy = self
+                .leader
+                .serve_follower_read(page, |page| recovery::load(store, stored, page))?;
+            response.pages.extend(copy);
+        }
+        Ok(response)
+    }
+
+    /// Waits for the next segment of the log, if the present one is full.
+    fn wait_for_log_space(&mut self, now: Time, bytes: u64) -> Result<(), ServerError> {
+        while self.store.commit_capacity() < bytes {
+            if let LogSpace::DiskFull(_) = self.maintain(now) {
+                let available = self.store.commit_capacity();
+                return Err(AppendError::NoSpace { bytes, available }.into());
+            }
+            std::thread::yield_now();
+        }
+        Ok(())
+    }
+
+    /// Whether no other server's log can take back the first so many records.
+    pub(super) fn is_committed(&self, records: u64) -> bool {
+        let is_early = mutant::triggers(Mutant::UncommittedCheckpoint);
+        let replica = self.replica.as_ref();
+        replica.is_none_or(|replica| records <= replica.committed()) || is_early
+    }
+
+    /// To be called after [`maintain`](Self::maintain).
+    ///
+    /// # Errors
+    /// [`ServerError::SteppedDown`] if commits wait for room on this server's disk, and the others can do without it.
+    pub fn step_down_if_disk_full(&mut self, now: Time) -> Result<(), ServerError> {
+        let is_full = self.leader.has_hit_log_full() && self.is_leader();
+        if !is_full || !matches!(self.maintain(now), LogSpace::DiskFull(_)) {
+            return Ok(());
+        }
+        let Some(replica) = &self.replica else {
+            return Ok(());
+        };
+        let end = replica.last_position().index;
+        let up_to_date = replica.match_indexes().filter(|(id, match_index)| {
+            replica.is_connected_to(*id) && *id != replica.id() && *match_index == end
+        });
+        match 2 * up_to_date.count() > replica.servers().all.len() {
+            true => Err(ServerError::SteppedDown),
+            false => Ok(()),
+        }
+    }
+
+    /// Whether this page server writes the log, alone or as one of several.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.replica
+            .as_ref()
+            .is_none_or(|it| it.leader_term().is_some())
+    }
+
+    /// Whether stations may join here.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.replica.as_ref().is_none_or(Replica::is_ready)
+    }
+
+    /// Whether what this server knows is the newest that there is.
+    #[must_use]
+    pub fn has_lease(&self, now: Time) -> bool {
+        let replica = self.replica.as_ref();
+        replica.is_none_or(|replica| replica.has_lease(now))
+    }
+
+    /// Whether the log is kept although a checkpoint holds it.
+    pub fn set_retain_log(&mut self, retain: bool) {
+        self.retain_log = retain;
+    }
+
+    /// This server among the others, if there are any.
+    #[must_use]
+    pub fn replica(&self) -> Option<&Replica> {
+        self.replica.as_ref()
+    }
+
+    /// The page server at this address may join, or is to leave.
+    pub fn change_servers(&mut self, address: String, joins: bool) {
+        if let Some(replica) = &mut self.replica {
+            replica.request_membership_change(address, joins);
+        }
+    }
+
+    /// How far all page servers are.
+    pub(super) fn servers_status(&self) -> Vec<ServerStatus> {
+        let Some(replica) = &self.replica else {
+            return Vec::new();
+        };
+        let end = replica.last_position().index;
+        let leads = replica.leader_term().is_some();
+        let known: BTreeMap<_, _> = replica.match_indexes().collect();
+        let servers = replica.committed_servers().all.iter();
+        let status = servers.map(|server| {
+            let is_leader = replica.leader() == Some(server.id);
+            let match_index = known.get(&server.id).copied();
+            let match_index = match_index.unwrap_or(if is_leader { end } else { 0 });
+            let lag = end.saturating_sub(match_index);
+            let role = match replica.is_connected_to(server.id) {
+                _ if is_leader => "leader",
+                false => "lost",
+                true if server.role == Role::Voter && replica.is_witness(server.id) => "witness",
+                true => server.role.name(),
+            };
+            ServerStatus {
+                id: server.id.0,
+                address: server.address.clone(),
+                role: role.to_owned(),
+                lag: leads.then_some(lag),
+                checkpoint: self.checkpoint_of(server.id),
+                removal_refused: replica
+                    .removal_refused(&server.address)
+                    .map(ToString::to_string),
+            }
+        });
+        let members: Vec<_> = status.collect();
+        let invited = replica.committed_servers().invited.iter();
+        let awaited = invited.filter(|it| members.iter().all(|server| server.address != **it));
+        let awaited = awaited.map(|address| ServerStatus {
+            address: address.clone(),
+            role: "invited".to_owned(),
+            ..ServerStatus::default()
+        });
+        let awaited: Vec<_> = awaited.collect();
+        members.into_iter().chain(awaited).collect()
+    }
+
+    /// When [`tick`](Self::tick) is due.
+    #[must_use]
+    pub fn next_timeout(&self) -> Time {
+        match &self.replica {
+            None => self.leader.next_timeout(),
+            Some(replica) if self.is_leader() => {
+                replica.next_timeout().min(self.leader.next_timeout())
+            }
+            Some(replica) => replica.next_timeout().min(self.leader.next_checkpoint()),
+        }
+    }
+
+    /// Does what is due.
+    pub fn tick(&mut self, now: Time) -> Result<(), ServerError> {
+        if self.is_leader() {
+            if !self.is_ready() {
+                self.leader.restart_timeouts(now);
+            }
+            if self.leader.next_timeout() <= now {
+                self.handle(now, Event::Tick);
+            }
+        } else {
+            self.leader.follower_tick(now);
+        }
+        let replica = self.replica.as_ref();
+        if replica.is_some_and(|replica| replica.next_timeout() <= now) {
+            self.handle_replica_event(now, replication::Event::Tick)?;
+        }
+        Ok(())
+    }
+
+    /// Ends in order, as one of several: nothing is lost with the power after this.
+    pub fn leave(mut self) -> Result<(), ServerError> {
+        self.store.sync()?;
+        if let Some(mut hard_state) = self.store.hard_state()? {
+            hard_state.synced = Some(self.leader.records());
+            self.store
+                .save_hard_state(&hard_state)
+                .map_err(AppendError::Identity)?;
+        }
+        Ok(())
+    }
+}

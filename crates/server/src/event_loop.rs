@@ -1,0 +1,405 @@
+//! One turn of the page server's loop.
+
+use std::io;
+use std::time::{Duration, Instant};
+
+use plurix_protocol::leader::Event;
+use plurix_protocol::{ConnectionId, Time, replication};
+use plurix_wire::message::replication::ToServer;
+use plurix_wire::message::{Request, SessionRejection, Status, ToLeader, ToStation};
+use plurix_wire::wal_record::Body;
+use plurix_wire::{Incarnation, ServerId};
+use tracing::{info, trace_span, warn};
+
+use super::core::{CheckpointProgress, Output};
+use super::events::ServerEvent;
+use super::peers::{PeerEvent, PeerEventKind, RecipientCpu};
+use super::snooper::Snooper;
+use super::{PageServer, ServerError, read_only};
+
+/// A connection without a member behind it, for what the server tells itself.
+const INTERNAL_CONNECTION: ConnectionId = ConnectionId(0);
+
+/// How often a leader looks for an answer from another processor before it offers its own to somebody else: as long as it
+/// takes to give it away and have it back. Whoever follows offers at once what others want: the station that its answer is
+/// for may be one of them.
+const LEADER_POLLS_PER_YIELD: u32 = 64;
+
+/// Whether the loop goes on.
+pub(super) enum LoopAction {
+    Continue,
+    /// Somebody asked for the end.
+    Shutdown(ConnectionId),
+    /// This one of several page servers ends alone.
+    Leave,
+    /// Its heap goes back to the newest checkpoint.
+    RollBack,
+    /// It begins anew from its disk, or with a copy of another server's heap.
+    Restart(Option<ServerId>),
+}
+
+impl PageServer {
+    /// Serves until it is stopped.
+    ///
+    /// # Errors
+    /// [`ServerError`] if the log cannot be written any more; commits that were not answered are
+    /// then unknown, and stations wait for a server that takes over.
+    pub fn run(mut self) -> Result<(), ServerError> {
+        let mut events = Vec::new();
+        loop {
+            match self.run_iteration(&mut events)? {
+                LoopAction::Continue => {}
+                LoopAction::Shutdown(connection) => return self.shut_down(connection),
+                LoopAction::Leave => return self.leave(),
+                LoopAction::RollBack => self = self.roll_back()?,
+                LoopAction::Restart(snapshot_source) => self = self.restart(snapshot_source)?,
+            }
+        }
+    }
+
+    /// Waits for something to do, and does it. What was `heard` and not taken comes first the next time.
+    pub(super) fn run_iteration(
+        &mut self,
+        events: &mut Vec<PeerEvent>,
+    ) -> Result<LoopAction, ServerError> {
+        if events.is_empty() {
+            self.wait_for_events(events)?;
+        }
+        let now = self.now();
+        if self.peers.stopped {
+            if self.replicated.is_some() {
+                return Ok(LoopAction::Leave);
+            }
+            let message = ToLeader::Shutdown;
+            self.core
+                .handle(now, Event::Message(INTERNAL_CONNECTION, message));
+        }
+        if std::mem::take(&mut self.peers.stalled)
+            && let Some(replica) = self.core.replica()
+        {
+            let stalled = replication::Event::Message(replica.id(), ToServer::Stalled);
+            self.core.handle_replica_event(now, stalled)?;
+        }
+        self.forward_snooped_pages(now);
+        let mut pending = events.drain(..);
+        while let Some(event) = pending.next() {
+            let action = self.handle_event(now, event)?;
+            if !matches!(action, LoopAction::Continue) {
+                let rest: Vec<_> = pending.collect();
+                events.extend(rest);
+                return Ok(action);
+            }
+        }
+        drop(pending);
+        self.finish_iteration(now)
+    }
+
+    /// Tells the leader what has passed between stations: they may be about to name it. Who does not lead leaves that with who
+    /// listens, where the newest stays.
+    fn forward_snooped_pages(&mut self, now: Time) {
+        let snooper = self.peers.snooper.as_ref();
+        let snooped = snooper.filter(|_| self.core.is_leader()).map(Snooper::take);
+        if let Some(pages) = snooped.filter(|pages| !pages.is_empty()) {
+            self.core.handle(now, Event::Snooped(pages));
+        }
+    }
+
+    /// Waits for something to do: asks the sockets for a while, then sleeps.
+    fn wait_for_events(&mut self, events: &mut Vec<PeerEvent>) -> Result<(), ServerError> {
+        if self.core.is_busy() {
+            return self.peers.poll(events);
+        }
+        let mut now = Instant::now();
+        let begin = now;
+        let mut end = self.spinner.spin_deadline(begin);
+        let leads = self.replicated.is_some() && self.core.is_leader();
+        while now < end {
+            let polls = self.spinner.polls_per_yield() * self.peers.polls_per_socket_poll();
+            let polls =
+                match std::mem::replace(&mut self.peers.recipient_cpu, RecipientCpu::Unknown) {
+                    RecipientCpu::Same => 1,
+                    RecipientCpu::Other if leads => polls.max(LEADER_POLLS_PER_YIELD),
+                    RecipientCpu::Unknown | RecipientCpu::Other => polls,
+                };
+            for _ in 0..polls {
+                self.peers.poll(events)?;
+                if !events.is_empty() {
+                    self.spinner.on_input();
+                    return Ok(());
+                }
+            }
+            let woken = self.peers.stopped || self.peers.synced || self.peers.status_requested;
+            if woken || self.next_timeout() <= self.now() {
+                return Ok(());
+            }
+            now = self.spinner.yield_cpu().unwrap_or_else(|| {
+                end = begin;
+                Instant::now()
+            });
+        }
+        if now > begin {
+            // The last offer may have taken long.
+            self.peers.poll(events)?;
+            if !events.is_empty() {
+                self.spinner.on_input();
+                return Ok(());
+            }
+        }
+        if end > begin {
+            self.spinner.on_spin_timeout(now);
+        }
+        let due = Duration::from_nanos(self.next_timeout().since(self.now()).0);
+        self.peers.wait(due, events)
+    }
+
+    /// Takes what one connection said.
+    fn handle_event(
+        &mut self,
+        now: Time,
+        peer_event: PeerEvent,
+    ) -> Result<LoopAction, ServerError> {
+        let PeerEvent { connection, kind } = peer_event;
+        if let PeerEventKind::Message(ToLeader::Request(tag, Request::Stats(stats))) = &kind
+            && let Some(warning) = &stats.team.warning
+            && self.core.leader().connection_of(tag.incarnation) == Some(connection)
+            && self.core.leader().team_warning(tag.incarnation) != Some(warning)
+        {
+            self.events.emit(ServerEvent::TeamWarning(warning.clone()));
+        }
+        match kind {
+            PeerEventKind::Server(message) => {
+                return self.handle_server_message(now, connection, message);
+            }
+            PeerEventKind::Reader(ToLeader::FollowerRead(ranges)) => {
+                let pages = self.core.serve_follower_read(&ranges)?;
+                let _ = self
+                    .peers
+                    .send(connection, &ToStation::FollowerPages(pages));
+            }
+            // A snapshot reader opens every file of the checkpoint again.
+            PeerEventKind::Reader(_) if self.peers.lacks_descriptors() => {
+                let reason = SessionRejection::Full(read_only::reader_count());
+                let _ = self.peers.send(connection, &ToStation::Rejected(reason));
+                self.peers.close(connection);
+            }
+            PeerEventKind::Reader(message) => {
+                if let Some(connection) = self.peers.detach(connection) {
+                    let dir = self
+                        .log_dir
+                        .parent()
+                        .expect("the log is in the heap's directory");
+                    read_only::serve(connection, message, dir);
+                }
+            }
+            PeerEventKind::Closed { process_exited } if self.replicated.is_some() => {
+                return self.on_closed(now, connection, process_exited);
+            }
+            PeerEventKind::Message(message) if self.replicated.is_some() => {
+                return self.handle_station_message(now, connection, message);
+            }
+            PeerEventKind::Message(message) => {
+                let event = Event::Message(connection, message);
+                self.core.handle(now, event);
+                return self.process_outputs(now);
+            }
+            PeerEventKind::Closed { process_exited } => self.core.handle(
+                now,
+                Event::Closed {
+                    connection,
+                    process_exited,
+                },
+            ),
+            PeerEventKind::Writable => self.core.writable(connection),
+        }
+        Ok(LoopAction::Continue)
+    }
+
+    /// Does what is due: timers, the log, and what can be sent.
+    fn finish_iteration(&mut self, now: Time) -> Result<LoopAction, ServerError> {
+        if self.next_timeout() <= now {
+            if self.core.is_leader() {
+                for connection in self.peers.receiving() {
+                    self.core.handle(now, Event::Receiving(connection));
+                }
+            }
+            self.peers.blocking(|| self.core.tick(now))?;
+            let mut next = LoopAction::Continue;
+            for connection in self.peers.expire() {
+                let kind = PeerEventKind::Closed {
+                    process_exited: false,
+                };
+                let action = self.handle_event(now, PeerEvent { connection, kind })?;
+                if !matches!(action, LoopAction::Continue) {
+                    next = action;
+                }
+            }
+            if !matches!(next, LoopAction::Continue) {
+                return Ok(next);
+            }
+        }
+        if std::mem::take(&mut self.peers.synced) {
+            self.core.poll_sync(now)?;
+        }
+        let action = self.process_outputs(now)?;
+        if !matches!(action, LoopAction::Continue) {
+            return Ok(action);
+        }
+        if self.replicated.is_some() {
+            let action = self.replicate(now)?;
+            if !matches!(action, LoopAction::Continue) {
+                return Ok(action);
+            }
+        } else if self.core.awaits_log() {
+            let _traced = trace_span!(target: "plurix::server", "sync").entered();
+            let synced = self.core.sync()?;
+            self.core.handle(now, synced);
+        }
+        // A connection that is not ready is named again once it is writable.
+        while let Some((connection, batch)) = self.core.batch(now, |it| self.peers.is_ready(it)) {
+            // A failed connection shows itself when it is read.
+            let _ = self.peers.send(connection, &batch);
+        }
+        // After the replies have left; nobody waits for this.
+        self.events
+            .report_log_space(self.core.maintain(now), &self.log_dir);
+        self.events
+            .pressure(self.core.store().pressure(), &self.log_dir);
+        self.core.step_down_if_disk_full(now)?;
+        self.advance_checkpoint(now)?;
+        if let Some(pages) = self.core.preload() {
+            let elapsed = self.origin.elapsed();
+            self.events.emit(ServerEvent::Preloaded { pages, elapsed });
+        }
+        if std::mem::take(&mut self.peers.status_requested) {
+            self.monitor.publish(self.status(now));
+        }
+        self.events.report_lost_commits(self.core.leader());
+        Ok(LoopAction::Continue)
+    }
+
+    /// Carries out the leader's commands, in order.
+    pub(super) fn process_outputs(&mut self, now: Time) -> Result<LoopAction, ServerError> {
+        while let Some(output) = self.core.poll(now)? {
+            match output {
+                Output::Appended(record) => match record.body {
+                    Body::Commit { .. }
+                    | Body::RetainedCommit { .. }
+                    | Body::TeamCheckpointChunk { .. }
+                    | Body::TeamCheckpoint { .. } => {}
+                    change @ (Body::Joined(_) | Body::Left(_)) => {
+                        info!(target: "plurix::server", ?change, "membership");
+                    }
+                    change => info!(target: "plurix::server", ?change, "leadership"),
+                },
+                Output::CheckpointStarted { id, stamp } => {
+                    let commit = stamp.number;
+                    self.events
+                        .emit(ServerEvent::CheckpointStarted { id, commit });
+                }
+                Output::Send {
+                    connection,
+                    message,
+                } => {
+                    if let ToStation::Rejected(reason) = &message
+                        && *reason != SessionRejection::ShuttingDown
+                        && self.peers.is_open(connection)
+                    {
+                        warn!(target: "plurix::server", connection = connection.0, %reason, "refused");
+                    }
+                    let _ = self.peers.send(connection, &message);
+                }
+                Output::SendStatus { connection } => self.send_status(now, connection),
+                Output::Close { connection } => self.peers.close(connection),
+                Output::Shutdown { connection } => return Ok(LoopAction::Shutdown(connection)),
+                Output::SendServer { server, message } => {
+                    if let Some(replicated) = &self.replicated {
+                        replicated.links.send(&mut self.peers, server, &message);
+                    }
+                }
+                Output::BecameLeader(term) => self.events.emit(ServerEvent::BecameLeader { term }),
+                Output::RollBack => return Ok(LoopAction::RollBack),
+                Output::CommitsDiscarded { first, .. } => {
+                    self.events.emit(ServerEvent::CommitsDiscarded { first })
+                }
+                Output::Restart => return Ok(LoopAction::Restart(None)),
+                Output::FetchSnapshot(from) => return Ok(LoopAction::Restart(Some(from))),
+            }
+        }
+        Ok(LoopAction::Continue)
+    }
+
+    /// Lets the running checkpoint go on. Returns at once, unless everybody is to wait for it.
+    fn advance_checkpoint(&mut self, now: Time) -> Result<(), ServerError> {
+        loop {
+            let now = now.max(self.now());
+            match self.peers.blocking(|| self.core.advance_checkpoint(now))? {
+                CheckpointProgress::Idle => return Ok(()),
+                CheckpointProgress::Blocking => {}
+                CheckpointProgress::Finished(outcome) => self.events.report_checkpoint(outcome),
+            }
+        }
+    }
+
+    fn send_status(&mut self, now: Time, connection: ConnectionId) {
+        let status = self.status(now);
+        let _ = self
+            .peers
+            .send(connection, &ToStation::Status(Box::new(status)));
+    }
+
+    /// What the leader knows, and what only its driver does.
+    pub(super) fn status(&self, now: Time) -> Status {
+        let mut status = self.core.status(now);
+        status.log_bytes = directory_size(&self.log_dir).unwrap_or(0);
+        for station in &mut status.stations {
+            let connection = self
+                .core
+                .leader()
+                .connection_of(Incarnation(station.incarnation));
+            if let Some((transport, traffic)) = connection.and_then(|id| self.peers.traffic(id)) {
+                station.transport = transport.to_owned();
+                station.bytes_in = traffic.received;
+                station.bytes_out = traffic.sent;
+            }
+        }
+        status
+    }
+
+    /// When there is something to do though nothing has happened.
+    fn next_timeout(&self) -> Time {
+        let due = self.core.next_timeout();
+        let replicated = self.replicated.as_ref();
+        replicated.map_or(due, |replicated| {
+            due.min(replicated.next_timeout(self.origin))
+        })
+    }
+
+    /// Ends in order: the log is marked clean, and whoever asked is told.
+    fn shut_down(mut self, connection: ConnectionId) -> Result<(), ServerError> {
+        if self.replicated.is_some() {
+            return self.shut_down_cluster(connection);
+        }
+        while self.core.poll_final_checkpoint(self.now()) {
+            self.process_outputs(self.now())?;
+            self.advance_checkpoint(self.now())?;
+        }
+        let now = self.now();
+        self.core.close(now)?;
+        let _ = self.peers.send(connection, &ToStation::Stopping);
+        self.peers.shut_down();
+        Ok(())
+    }
+
+    pub(super) fn now(&self) -> Time {
+        Time(self.origin.elapsed().as_nanos() as u64)
+    }
+}
+
+/// Bytes of all files in a directory.
+fn directory_size(directory: &std::path::Path) -> io::Result<u64> {
+    let mut bytes = 0;
+    for entry in std::fs::read_dir(directory)? {
+        bytes += entry?.metadata()?.len();
+    }
+    Ok(bytes)
+}

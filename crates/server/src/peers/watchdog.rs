@@ -1,0 +1,90 @@
+//! Tells the other page servers that this one is alive while its event loop waits for the disk.
+//!
+//! The loop lends its connections to a watchdog thread for each call that may block. A call that
+//! returns quickly costs two uncontended locks, and the watchdog never touches the connections.
+
+use std::io;
+use std::mem::take;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use plurix_net::handshake::ClientKind;
+use plurix_protocol::ConnectionId;
+use plurix_protocol::replication::STALL_MAX;
+use plurix_wire::message::replication::ToServer;
+use rustc_hash::FxHashMap;
+use tracing::warn;
+
+use super::Peers;
+use super::peer::{Peer, Stage};
+
+/// What the event loop shares with the watchdog.
+#[derive(Default)]
+pub(super) struct WatchdogState {
+    /// Present during a call that may block.
+    peers: Option<FxHashMap<ConnectionId, Peer>>,
+    /// When the watchdog first saw the current call.
+    noticed: Option<Instant>,
+    /// Whether the current call has lasted for a whole period.
+    has_stalled: bool,
+}
+
+impl Peers {
+    /// Starts the watchdog, which reports a stall every `period` and ends with this value.
+    pub(super) fn start_watchdog(&mut self, period: Duration) -> io::Result<()> {
+        let state = Arc::downgrade(self.watchdog.insert(Arc::default()));
+        let watch = move || {
+            while let Some(state) = state.upgrade() {
+                lock(&state).inspect();
+                thread::sleep(period);
+            }
+        };
+        let thread = thread::Builder::new().name("plurix-watchdog".to_owned());
+        thread.spawn(watch).map(drop)
+    }
+
+    /// Runs `call`, which may block on the disk. Sets [`stalled`](Self::stalled) if it did for long.
+    pub(crate) fn blocking<T>(&mut self, call: impl FnOnce() -> T) -> T {
+        let Some(state) = &self.watchdog else {
+            return call();
+        };
+        lock(state).peers = Some(take(&mut self.peers));
+        let result = call();
+        let returned = take(&mut *lock(state));
+        self.peers = returned.peers.expect("the watchdog leaves them in place");
+        self.stalled |= returned.has_stalled;
+        if let Some(took) = returned.noticed.map(|noticed| noticed.elapsed())
+            && took > Duration::from_secs(1)
+        {
+            warn!(target: "plurix::server", ?took, "the event loop was blocked, probably by the disk");
+        }
+        result
+    }
+}
+
+impl WatchdogState {
+    fn inspect(&mut self) {
+        let Some(peers) = &mut self.peers else {
+            return;
+        };
+        let Some(noticed) = self.noticed else {
+            self.noticed = Some(Instant::now());
+            return;
+        };
+        self.has_stalled = true;
+        if noticed.elapsed() > Duration::from_nanos(STALL_MAX.0) {
+            return;
+        }
+        for peer in peers.values_mut() {
+            if peer.kind == ClientKind::Server && matches!(peer.stage, Stage::Open) {
+                // The event loop notices a broken connection when it reads from it.
+                let _ = peer.connection.send(&ToServer::Stalled);
+            }
+        }
+    }
+}
+
+fn lock(state: &Mutex<WatchdogState>) -> MutexGuard<'_, WatchdogState> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
+}

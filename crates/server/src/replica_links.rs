@@ -1,0 +1,384 @@
+//! The connections to the other page servers.
+//!
+//! Each server connects to every other that it has no connection with, and tries again soon if there is none. Two that
+//! do so at the same time have two connections, which does no harm. Attempts are threads of their own, for an address
+//! that does not answer takes its time.
+//!
+//! A process has ended if its connection says so, as on one host, or if nobody listens at its address any more.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::{Duration, Instant};
+
+use plurix_net::handshake::{Client, ClientKind, ConnectError, Connected, connect_to};
+use plurix_net::{Address, Credentials};
+use plurix_protocol::ConnectionId;
+use plurix_protocol::replication::Event;
+use plurix_wire::message::replication::ToServer;
+use plurix_wire::{ClusterId, ServerId};
+use rustix::fd::OwnedFd;
+use tracing::{debug, info, warn};
+
+use super::peers::Peers;
+use super::wake;
+
+/// Timeout of a connection attempt. It is short so that a link returns soon after a partition heals,
+const CONNECT_TIMEOUT_MIN: Duration = Duration::from_millis(500);
+/// and doubles up to this while the peer accepts connections but is too slow for the handshake.
+const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(4);
+/// The pause between two attempts, at first and later.
+const BACKOFF_MIN: Duration = Duration::from_millis(5);
+const BACKOFF_MAX: Duration = Duration::from_millis(200);
+/// Something is said on each connection at least this often,
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// and one between machines is closed after this many periods without a received byte. Counting
+/// periods instead of time keeps a stall of this process from being blamed on its peers.
+const SILENT_PERIODS_MAX: u32 = 6;
+
+/// An attempt that has ended.
+type DialResult = (String, Result<Connected, ConnectError>);
+
+/// Another page server, by its address.
+#[derive(Debug)]
+struct Target {
+    server: Option<ServerId>,
+    is_witness: bool,
+    is_dialing: bool,
+    retry_at: Instant,
+    backoff: Duration,
+    timeout: Duration,
+}
+
+#[derive(Debug, Default)]
+struct Link {
+    server: Option<ServerId>,
+    /// Bytes received as of the previous heartbeat.
+    received: u64,
+    silent_periods: u32,
+}
+
+/// See the module's text.
+pub(super) struct ReplicaLinks {
+    own_address: String,
+    id: ServerId,
+    is_witness: bool,
+    cluster: ClusterId,
+    credentials: Credentials,
+    targets: BTreeMap<String, Target>,
+    links: BTreeMap<ConnectionId, Link>,
+    dialed: Receiver<DialResult>,
+    dialer: Sender<DialResult>,
+    wake: Arc<OwnedFd>,
+    last_heartbeat: Instant,
+}
+
+impl ReplicaLinks {
+    /// Nobody is connected yet. `wake` wakes the server's loop.
+    pub(super) fn new(
+        own_address: String,
+        (id, is_witness): (ServerId, bool),
+        cluster: ClusterId,
+        credentials: Credentials,
+        wake: Arc<OwnedFd>,
+    ) -> Self {
+        let (dialer, dialed) = channel();
+        Self {
+            own_address,
+            id,
+            is_witness,
+            cluster,
+            credentials,
+            targets: BTreeMap::new(),
+            links: BTreeMap::new(),
+            dialed,
+            dialer,
+            wake,
+            last_heartbeat: Instant::now(),
+        }
+    }
+
+    /// Servers at these addresses are to be connected with.
+    pub(super) fn add_targets<'a>(&mut self, addresses: impl IntoIterator<Item = &'a str>) {
+        for address in addresses {
+            if address != self.own_address && !self.targets.contains_key(address) {
+                let target = Target {
+                    server: None,
+                    is_witness: false,
+                    is_dialing: false,
+                    retry_at: Instant::now(),
+                    backoff: BACKOFF_MIN,
+                    timeout: CONNECT_TIMEOUT_MIN,
+                };
+                self.targets.insert(address.to_owned(), target);
+            }
+        }
+    }
+
+    /// The newest connection with a server.
+    fn connection(&self, server: ServerId) -> Option<ConnectionId> {
+        let mut links = self.links.iter().rev();
+        let link = links.find(|(_, link)| link.server == Some(server));
+        link.map(|(id, _)| *id)
+    }
+
+    /// Says something to a server, if there is a connection.
+    pub(super) fn send(&self, peers: &mut Peers, server: ServerId, message: &ToServer) {
+        if message.is_election() {
+            debug!(target: "plurix::server", to = %server, ?message, "an election");
+        }
+        if let Some(connection) = self.connection(server) {
+            // A failed connection shows itself when it is read.
+            let _ = peers.send_message(connection, message);
+        }
+    }
+
+    /// Says something to all.
+    pub(super) fn broadcast(&self, peers: &mut Peers, message: &ToServer) {
+        for connection in self.links.keys() {
+            let _ = peers.send_message(*connection, message);
+        }
+    }
+
+    fn send_hello(&mut self, peers: &mut Peers, connection: ConnectionId) {
+        let hello = ToServer::Hello {
+            id: self.id,
+            address: self.own_address.clone(),
+            is_witness: self.is_witness,
+        };
+        let _ = peers.send_message(connection, &hello);
+        self.links.insert(connection, Link::default());
+    }
+
+    /// Takes what was said on a connection; returns what the replica is to hear of it.
+    pub(super) fn handle_message(
+        &mut self,
+        peers: &mut Peers,
+        connection: ConnectionId,
+        message: ToServer,
+    ) -> Option<Event> {
+        if !self.links.contains_key(&connection) {
+            self.send_hello(peers, connection);
+        }
+        let link = self.links.get_mut(&connection)?;
+        if message.is_election() {
+            debug!(target: "plurix::server", from = ?link.server, ?message, "an election");
+        }
+        let ToServer::Hello {
+            id,
+            address,
+            is_witness,
+        } = message
+        else {
+            return link.server.map(|server| Event::Message(server, message));
+        };
+        link.server = Some(id);
+        info!(target: "plurix::server", %id, address, "connected with another page server");
+        self.add_targets([address.as_str()]);
+        if let Some(target) = self.targets.get_mut(&address) {
+            (target.server, target.backoff) = (Some(id), BACKOFF_MIN);
+            target.is_witness = is_witness;
+        }
+        Some(Event::Connected {
+            server: id,
+            address,
+            is_witness,
+        })
+    }
+
+    /// A connection has ended; returns what the replica is to hear of it.
+    pub(super) fn on_closed(
+        &mut self,
+        connection: ConnectionId,
+        process_exited: bool,
+    ) -> Option<Event> {
+        let server = self.links.remove(&connection)?.server?;
+        if self.connection(server).is_some() {
+            return None;
+        }
+        warn!(target: "plurix::server", %server, process_exited, "no connection with a page server any more");
+        let mut targets = self.targets.values_mut();
+        if let Some(target) = targets.find(|target| target.server == Some(server)) {
+            (target.retry_at, target.backoff) = (Instant::now(), BACKOFF_MIN);
+        }
+        Some(Event::Disconnected {
+            server,
+            process_exited,
+        })
+    }
+
+    /// All that the replica must hear when it begins anew.
+    pub(super) fn connected_events(&self) -> Vec<Event> {
+        let targets = self.targets.iter();
+        let linked = targets.filter_map(|(address, target)| {
+            let server = target.server?;
+            self.connection(server)?;
+            Some(Event::Connected {
+                server,
+                address: address.clone(),
+                is_witness: target.is_witness,
+            })
+        });
+        linked.collect()
+    }
+
+    /// The address of a server.
+    pub(super) fn address(&self, server: ServerId) -> Option<&str> {
+        let mut targets = self.targets.iter();
+        let target = targets.find(|(_, target)| target.server == Some(server));
+        target.map(|(address, _)| address.as_str())
+    }
+
+    /// When [`poll`](Self::poll) is due.
+    pub(super) fn next_timeout(&self) -> Instant {
+        let missing = self.targets.values().filter(|target| {
+            let server = target.server.and_then(|server| self.connection(server));
+            server.is_none() && !target.is_dialing
+        });
+        let retries = missing.map(|target| target.retry_at);
+        retries.fold(self.last_heartbeat + HEARTBEAT_INTERVAL, Instant::min)
+    }
+
+    /// Connects with whom there is no connection, and shows the others that this server lives; returns what the replica
+    /// is to hear.
+    pub(super) fn poll(&mut self, peers: &mut Peers) -> Vec<Event> {
+        let mut events = Vec::new();
+        while let Ok((address, connected)) = self.dialed.try_recv() {
+            events.extend(self.on_dialed(peers, &address, connected));
+        }
+        let now = Instant::now();
+        let missing: Vec<String> = self
+            .targets
+            .iter()
+            .filter(|(_, target)| {
+                let server = target.server.and_then(|server| self.connection(server));
+                server.is_none() && !target.is_dialing && target.retry_at <= now
+            })
+            .map(|(address, _)| address.clone())
+            .collect();
+        missing.iter().for_each(|address| self.dial(address));
+        if now.duration_since(self.last_heartbeat) >= HEARTBEAT_INTERVAL {
+            self.last_heartbeat = now;
+            self.broadcast(peers, &ToServer::Heartbeat);
+            let mut silent = Vec::new();
+            for (id, link) in &mut self.links {
+                let received = peers
+                    .traffic(*id)
+                    .map_or(0, |(_, traffic)| traffic.received);
+                let is_silent = std::mem::replace(&mut link.received, received) == received;
+                link.silent_periods = if is_silent {
+                    link.silent_periods.saturating_add(1)
+                } else {
+                    0
+                };
+                // A server that is still starting completes handshakes but never introduces itself.
+                let may_expire = peers.is_remote(*id) || link.server.is_none();
+                if may_expire && link.silent_periods >= SILENT_PERIODS_MAX {
+                    silent.push(*id);
+                }
+            }
+            for connection in silent {
+                peers.detach(connection);
+                events.extend(self.on_closed(connection, false));
+            }
+        }
+        events
+    }
+
+    fn dial(&mut self, address: &str) {
+        let (text, credentials) = (address.to_owned(), self.credentials.clone());
+        let (cluster, dialer, wake_up) = (self.cluster, self.dialer.clone(), self.wake.clone());
+        let timeout = self
+            .targets
+            .get(address)
+            .map_or(CONNECT_TIMEOUT_MIN, |it| it.timeout);
+        let attempt = move || {
+            let connected = connect_with_timeout(&text, &credentials, Some(cluster), timeout);
+            // If the server has ended, nobody wants to know.
+            let _ = dialer.send((text, connected));
+            wake(&wake_up);
+        };
+        let thread = std::thread::Builder::new().name("plurix-dial".to_owned());
+        let is_dialing = thread.spawn(attempt).is_ok();
+        if let Some(target) = self.targets.get_mut(address) {
+            target.is_dialing = is_dialing;
+            target.retry_at = Instant::now() + target.backoff;
+        }
+    }
+
+    fn on_dialed(
+        &mut self,
+        peers: &mut Peers,
+        address: &str,
+        connected: Result<Connected, ConnectError>,
+    ) -> Option<Event> {
+        let target = self.targets.get_mut(address)?;
+        target.is_dialing = false;
+        target.retry_at = Instant::now() + target.backoff;
+        target.backoff = (target.backoff * 2).min(BACKOFF_MAX);
+        target.timeout = match connected {
+            Err(ConnectError::TimedOut(_)) => (target.timeout * 2).min(CONNECT_TIMEOUT_MAX),
+            _ => CONNECT_TIMEOUT_MIN,
+        };
+        match connected {
+            Ok(connected) if connected.cluster != ClusterId::default() => {
+                let connection = peers.register(connected.connection).ok()?;
+                self.send_hello(peers, connection);
+                None
+            }
+            // It has no heap yet, and will ask for a copy.
+            Ok(_) => None,
+            Err(error) => {
+                let server = target.server?;
+                let is_disconnected = self.connection(server).is_none();
+                let process_exited = is_refused(&error) && is_disconnected;
+                process_exited.then_some(Event::Disconnected {
+                    server,
+                    process_exited,
+                })
+            }
+        }
+    }
+}
+
+/// Connects to the page server at `address`, as another one.
+pub(super) fn connect(
+    address: &str,
+    credentials: &Credentials,
+    cluster: Option<ClusterId>,
+) -> Result<Connected, ConnectError> {
+    connect_with_timeout(address, credentials, cluster, CONNECT_TIMEOUT_MAX / 2)
+}
+
+fn connect_with_timeout(
+    address: &str,
+    credentials: &Credentials,
+    cluster: Option<ClusterId>,
+    timeout: Duration,
+) -> Result<Connected, ConnectError> {
+    let parsed: Address = address.parse().map_err(|_| {
+        let source = std::io::Error::new(ErrorKind::InvalidInput, "it is no address");
+        let address = Address::Tcp(address.to_owned());
+        ConnectError::Unreachable { address, source }
+    })?;
+    let client = Client {
+        credentials,
+        cluster,
+        shm_transport: true,
+        timeout,
+        read_only: false,
+    };
+    connect_to(&parsed, &client, ClientKind::Server)
+}
+
+/// Whether nobody listens there.
+fn is_refused(error: &ConnectError) -> bool {
+    let ConnectError::Unreachable { source, .. } = error else {
+        return false;
+    };
+    matches!(
+        source.kind(),
+        ErrorKind::ConnectionRefused | ErrorKind::NotFound
+    )
+}

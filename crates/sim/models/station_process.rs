@@ -1,0 +1,441 @@
+//! A station's process: the real state machine, its memory, and a short program whose steps the
+//! checker puts in every possible order with everything else.
+//!
+//! ```text
+//!   Idle --Begin--> Running --Run--> Committing --Settle--> Idle
+//!     |               |  ^
+//!     |               v  | the page has arrived
+//!     +--Leave-->     Missing
+//!      Leaving
+//! ```
+
+use std::fmt::Debug;
+use std::hash::Hash;
+
+use plurix_protocol::ConnectionId;
+use plurix_protocol::station::{self, Miss, Outcome, State, Station};
+use plurix_wire::message::SessionRejection;
+use plurix_wire::{CommitId, CommitNumber, Durability, Incarnation, PageNumber, StationId};
+
+use crate::check::Scenario;
+use crate::cluster::{Cluster, Setup};
+use crate::connection::{Connection, EndState};
+use crate::invariants::{self, demand};
+use crate::memory::{Cell, Memory, PageMiss, Tx};
+
+/// What a station's program does; the models differ in it. A transaction that was refused, or whose
+/// snapshot was too old, is told so and may be wished for again.
+pub(crate) trait Program: Clone + Debug + Hash + Send + Sync + 'static {
+    /// What a transaction's body tells its program.
+    type TxOutput: Clone + Debug + Hash + Send + Sync + 'static;
+
+    fn next_action(&self) -> Action;
+
+    /// Whether the next transaction shall find no page in memory.
+    fn evicts_pages(&self) -> bool {
+        false
+    }
+
+    /// The transaction wished for. It is run anew after a miss, which it cannot notice.
+    fn body(&self, tx: &mut Tx<'_>) -> Result<Self::TxOutput, PageMiss>;
+
+    /// The attempt has ended.
+    fn on_attempt_end(&mut self, outcome: AttemptOutcome, output: Option<Self::TxOutput>);
+
+    /// The program of a process that replaces this one after its death.
+    fn successor(&self) -> Self;
+}
+
+/// What a program wants next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Action {
+    Transaction,
+    /// A transaction, once there is anything that the last one did not see.
+    AwaitChange,
+    Leave,
+    Nothing,
+}
+
+/// How an attempt ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AttemptOutcome {
+    ReadOnly,
+    Committed,
+    /// A conflict, or a snapshot too old.
+    Retry,
+    Lost,
+    Unknown,
+}
+
+/// Where the program stands.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum ProgramState {
+    Idle,
+    Running,
+    Missing(PageNumber),
+    Committing,
+    Leaving,
+}
+
+/// A process.
+#[derive(Debug, Clone, Hash)]
+pub(crate) struct Process<P: Program> {
+    pub(crate) station: Station,
+    pub(crate) memory: Memory,
+    pub(crate) program: P,
+    pub(crate) state: ProgramState,
+    attempt: Attempt<P::TxOutput>,
+    /// The incarnation that the last attempt ran in.
+    incarnation: Option<Incarnation>,
+    pub(crate) connection: Option<ConnectionId>,
+    /// Connections made so far, by the processes before it too.
+    connection_count: u64,
+}
+
+/// The attempt under way.
+#[derive(Debug, Clone, Hash)]
+struct Attempt<T> {
+    /// The snapshot that it began with, also when a new life has begun since.
+    snapshot: CommitNumber,
+    id: Option<CommitId>,
+    reads: Vec<(Cell, u64)>,
+    output: Option<T>,
+}
+
+impl<T> Default for Attempt<T> {
+    fn default() -> Self {
+        Self {
+            snapshot: CommitNumber(0),
+            id: None,
+            reads: Vec::new(),
+            output: None,
+        }
+    }
+}
+
+impl<P: Program> Process<P> {
+    pub(crate) fn new(settings: station::Settings, program: P) -> Self {
+        Self {
+            station: Station::new(settings),
+            memory: Memory::default(),
+            program,
+            state: ProgramState::Idle,
+            attempt: Attempt::default(),
+            incarnation: None,
+            connection: None,
+            connection_count: 0,
+        }
+    }
+
+    pub(crate) fn can_begin(&self) -> bool {
+        let is_ready = match self.program.next_action() {
+            Action::Transaction => true,
+            Action::AwaitChange => {
+                self.station.has_pending_updates() || self.station.incarnation() != self.incarnation
+            }
+            Action::Leave | Action::Nothing => false,
+        };
+        is_ready && self.state == ProgramState::Idle && self.station.incarnation().is_some()
+    }
+
+    pub(crate) fn can_run(&self) -> bool {
+        match self.state {
+            ProgramState::Running => true,
+            ProgramState::Missing(page) => self.station.has_arrived(page),
+            _ => false,
+        }
+    }
+
+    pub(crate) fn is_answered(&self) -> bool {
+        self.state == ProgramState::Committing && self.station.has_commit_result()
+    }
+
+    pub(crate) fn can_leave(&self) -> bool {
+        let active = self.station.state() == State::Active;
+        active && self.state == ProgramState::Idle && self.program.next_action() == Action::Leave
+    }
+
+    /// Nothing is left to do but to listen, or it has left.
+    pub(crate) fn is_done(&self) -> bool {
+        match self.state {
+            ProgramState::Leaving => self.connection.is_none(),
+            ProgramState::Idle => {
+                self.program.next_action() == Action::Nothing
+                    && self.station.state() == State::Active
+            }
+            _ => false,
+        }
+    }
+
+    fn end_attempt(&mut self, outcome: AttemptOutcome) {
+        let attempt = std::mem::take(&mut self.attempt);
+        self.state = ProgramState::Idle;
+        self.program.on_attempt_end(outcome, attempt.output);
+    }
+
+    fn abort(&mut self, outcome: AttemptOutcome) {
+        self.station.abort(&mut self.memory.as_pages());
+        self.end_attempt(outcome);
+    }
+}
+
+impl<P: Program> Cluster<P> {
+    /// The process makes a connection, and says what it has to say first.
+    pub(crate) fn connect(&mut self, index: usize) {
+        let now = self.clock;
+        let process = self.stations[index].get_mut();
+        let id = ConnectionId(index as u64 * 1_000 + process.connection_count);
+        process.connection_count += 1;
+        process.connection = Some(id);
+        process.station.connected(now);
+        self.add_connection(Connection::new(id, index));
+        self.flush_station(index);
+    }
+
+    /// Sends what the station has to say.
+    fn flush_station(&mut self, index: usize) {
+        let process = self.stations[index].get_mut();
+        let mut frames = Vec::new();
+        while let Some(message) = process.station.poll() {
+            frames.push(message.clone());
+        }
+        for frame in &frames {
+            if let Some((id, _)) = frame.commit() {
+                let before = process.attempt.id.replace(id);
+                assert!(before.is_none_or(|before| before == id), "sent again by id");
+            }
+        }
+        if let Some(conn) = process.connection.and_then(|id| self.connection_mut(id))
+            && conn.leader_end == EndState::Open
+        {
+            conn.to_leader.extend(frames);
+        }
+    }
+
+    /// A frame arrives at the station.
+    pub(crate) fn station_receives(&mut self, setup: &Setup<P>, id: ConnectionId) {
+        let now = self.clock;
+        let conn = self.connection_mut(id).expect("a wire with a frame");
+        let index = conn.station;
+        let frame = conn.to_station.pop_front().expect("a frame under way");
+        let process = self.stations[index].get_mut();
+        let result = process.station.handle(now, frame);
+        demand!(self, result.is_ok(), invariants::NO_PROTOCOL_ERROR);
+        if let State::Rejected(rejection) = self.stations[index].get().station.state() {
+            let taken = matches!(rejection, SessionRejection::StationTaken(_));
+            demand!(self, taken, invariants::NO_PROTOCOL_ERROR);
+        }
+        self.retry_miss(index);
+        self.flush_station(index);
+        if setup.backpressure {
+            self.on_writable(setup, id);
+        }
+    }
+
+    /// A page that is waited for is asked for anew if the question was lost with its connection.
+    fn retry_miss(&mut self, index: usize) {
+        let process = self.stations[index].get_mut();
+        if let ProgramState::Missing(page) = process.state
+            && !process.station.has_arrived(page)
+        {
+            let miss = process.station.miss(page, &process.memory.as_pages());
+            assert_eq!(miss, Miss::Pending, "nothing has arrived");
+        }
+    }
+
+    /// The station's end of the connection is gone; a process that goes on makes another one.
+    pub(crate) fn station_disconnects(&mut self, id: ConnectionId, end: EndState) {
+        let conn = self.connection_mut(id).expect("a wire to lose");
+        let index = conn.station;
+        conn.close_station_end(end);
+        self.remove_closed_connections();
+        let process = self.stations[index].get_mut();
+        process.connection = None;
+        process.station.disconnected();
+        let has_ended = matches!(process.station.state(), State::Rejected(_));
+        if process.state != ProgramState::Leaving && !has_ended {
+            self.connect(index);
+        }
+    }
+
+    /// The process dies, and another one takes its place.
+    pub(crate) fn crash(&mut self, setup: &Setup<P>, index: usize) {
+        let process = self.stations[index].get_mut();
+        let number: Option<StationId> = process.station.station();
+        let settings = station::Settings {
+            station: number.filter(|_| setup.reuse_station_id),
+            ..setup.station.clone()
+        };
+        let next = Process {
+            connection_count: process.connection_count,
+            ..Process::new(settings, process.program.successor())
+        };
+        let conn = std::mem::replace(process, next).connection;
+        if let Some(conn) = conn.and_then(|id| self.connection_mut(id)) {
+            conn.close_station_end(EndState::Crashed);
+        }
+        self.remove_closed_connections();
+        self.connect(index);
+    }
+
+    /// The number that the process wants may be free now.
+    pub(crate) fn retry(&mut self, index: usize) {
+        self.stations[index].get_mut().station.retry();
+        self.connect(index);
+    }
+
+    pub(crate) fn leave(&mut self, index: usize) {
+        let process = self.stations[index].get_mut();
+        process.state = ProgramState::Leaving;
+        process.station.leave();
+        self.flush_station(index);
+    }
+
+    pub(crate) fn begin(&mut self, index: usize) {
+        let process = self.stations[index].get_mut();
+        if process.program.evicts_pages() {
+            let held: Vec<PageNumber> = process.memory.pages.keys().copied().collect();
+            process.station.evict(held, &mut process.memory.as_pages());
+        }
+        let begun = process.station.begin(&mut process.memory.as_pages());
+        assert!(begun.is_some(), "it is in a session");
+        process.incarnation = process.station.incarnation();
+        process.attempt.snapshot = process.station.snapshot();
+        process.state = ProgramState::Running;
+        self.check_memory(index);
+        self.flush_station(index);
+    }
+
+    /// All pages in memory are as of the snapshot.
+    fn check_memory(&mut self, index: usize) {
+        let process = self.stations[index].get();
+        let (log, at) = (self.log.get(), process.station.snapshot());
+        let same = at <= log.number()
+            && process
+                .memory
+                .pages
+                .iter()
+                .all(|(page, bytes)| **bytes == log.page(*page, at));
+        demand!(self, same, invariants::CACHE_CONSISTENCY);
+    }
+
+    /// The program goes on until it misses a page or wants to commit.
+    pub(crate) fn run(&mut self, index: usize, setup: &Setup<P>) {
+        let process = self.stations[index].get_mut();
+        if let ProgramState::Missing(page) = process.state {
+            match process.station.miss(page, &process.memory.as_pages()) {
+                Miss::Installed => {}
+                Miss::Pending => return,
+                Miss::SnapshotTooOld => {
+                    setup.coverage.add(Scenario::SnapshotTooOld);
+                    return process.abort(AttemptOutcome::Retry);
+                }
+                Miss::SessionLost => return process.abort(AttemptOutcome::Lost),
+            }
+        }
+        let mut tx = Tx::new(&mut process.memory, &process.station);
+        let (result, at) = (process.program.body(&mut tx), process.attempt.snapshot);
+        let (read_set, write_set) = (tx.read_set(), tx.write_set());
+        let (reads, seen_failed) = (tx.reads, tx.seen_failed);
+        match result {
+            Err(PageMiss(page)) => {
+                process.memory.rollback();
+                process.state = ProgramState::Missing(page);
+                if process.station.has_arrived(page) {
+                    // It is at hand, or never will be: the next step tells.
+                } else if process.station.miss(page, &process.memory.as_pages()) != Miss::Pending {
+                    unreachable!("nothing has arrived");
+                }
+            }
+            Ok(output) => {
+                process.attempt.output = Some(output);
+                process.attempt.reads.clone_from(&reads);
+                if write_set.is_empty() {
+                    process.abort(AttemptOutcome::ReadOnly);
+                } else {
+                    process.station.commit(read_set, write_set);
+                    process.state = ProgramState::Committing;
+                }
+            }
+        }
+        self.check_reads(at, &reads, seen_failed);
+        self.flush_station(index);
+    }
+
+    /// What an attempt saw, also one that will not commit, is the heap at its snapshot.
+    fn check_reads(
+        &mut self,
+        at: CommitNumber,
+        reads: &[(Cell, u64)],
+        seen_failed: impl IntoIterator<Item = Incarnation>,
+    ) {
+        let log = self.log.get();
+        let opaque = reads
+            .iter()
+            .all(|(cell, value)| log.value(*cell, at) == *value);
+        let no_later_commit = seen_failed.into_iter().all(|incarnation| {
+            log.last_commit_of(incarnation)
+                .is_none_or(|last| last <= at)
+        });
+        demand!(self, opaque, invariants::OPACITY);
+        demand!(self, no_later_commit, invariants::FENCING);
+    }
+
+    /// The program learns what became of its commit.
+    pub(crate) fn finish_commit(&mut self, index: usize, setup: &Setup<P>) {
+        let process = self.stations[index].get_mut();
+        let outcome = process
+            .station
+            .finish_commit(&mut process.memory.as_pages());
+        let (id, incarnation) = (process.attempt.id, process.incarnation);
+        let reads = std::mem::take(&mut process.attempt.reads);
+        let same_incarnation = process.station.incarnation() == incarnation;
+        process.end_attempt(match outcome {
+            Outcome::Committed(_) => AttemptOutcome::Committed,
+            Outcome::Rejected(_) => AttemptOutcome::Retry,
+            Outcome::SessionLost => AttemptOutcome::Lost,
+            Outcome::Unknown => AttemptOutcome::Unknown,
+        });
+        let log = self.log.get();
+        let logged = id.and_then(|id| log.number_of(id));
+        match outcome {
+            Outcome::Committed(number) => {
+                let before = CommitNumber(number.0.saturating_sub(1));
+                let serial = reads.iter().all(|(cell, v)| log.value(*cell, before) == *v);
+                demand!(
+                    self,
+                    logged == Some(number),
+                    invariants::OUTCOME_MATCHES_WAL
+                );
+                demand!(self, serial, invariants::SERIALIZABILITY);
+                if setup.leader.durability == Durability::Durable {
+                    // A kill takes nothing from the log.
+                    self.observed
+                        .get_mut()
+                        .acknowledged
+                        .extend(id.map(|id| (id, number)));
+                }
+            }
+            Outcome::Rejected(_) => {
+                setup.coverage.add(Scenario::CommitRejected);
+                demand!(self, logged.is_none(), invariants::REJECTED_NOT_LOGGED);
+                self.observed.get_mut().rejected.extend(id);
+            }
+            Outcome::SessionLost => demand!(self, logged.is_none(), invariants::UNKNOWN_OUTCOME),
+            Outcome::Unknown => {
+                setup.coverage.add(Scenario::OutcomeUnknown);
+                let is_member = log
+                    .members()
+                    .iter()
+                    .any(|m| Some(m.incarnation) == incarnation);
+                let has_ended = incarnation
+                    .is_some_and(|incarnation| self.observed.get().ended.contains(&incarnation));
+                demand!(self, has_ended || !is_member, invariants::UNKNOWN_OUTCOME);
+            }
+        }
+        if same_incarnation {
+            self.check_memory(index);
+        }
+        self.flush_station(index);
+    }
+}

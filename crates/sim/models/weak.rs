@@ -1,0 +1,464 @@
+//! Model 4: a team on one weak page, which moves once, under every order of messages and steps, and with
+//! the end of the team at any moment.
+//!
+//! ```text
+//!   run a step ──► store, load, lock, barrier ──► messages ──► deliver one, of any connection
+//!   crash ──► all stations and what is under way are gone; the next team begins
+//! ```
+//!
+//! What is abstracted: times, which the protocol does not know; connections between other than these
+//! few stations; more pages than one. Two states are the same if all stations print the same.
+
+use std::hash::{Hash, Hasher};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use plurix_protocol::Span;
+use plurix_protocol::team::{Access, BarrierKind, Peer, Placement, Settings, View};
+use plurix_wire::message::peer::{FromCoordinator, ToPeer, WeakMessage};
+use plurix_wire::{PageNumber, Rank, SyncId};
+use stateright::{Model, Property};
+
+use crate::check::{self, Checkable};
+use crate::peer_channels::PeerChannels;
+use crate::sketch::{self, MockView};
+
+const PAGE: PageNumber = PageNumber(0);
+const LOCK: SyncId = SyncId(0);
+/// Bytes of the page that are used.
+const BYTES: usize = 4;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Op {
+    Store(usize, u8),
+    /// All bytes must be as the model has them.
+    Check,
+    Acquire,
+    /// Adds one; under the lock.
+    Add(usize),
+    Release,
+}
+use Op::{Acquire, Add, Check, Release, Store};
+
+/// By interval.
+type Script = &'static [&'static [Op]];
+
+#[derive(Debug, Clone)]
+struct Station {
+    peer: Peer<MockView>,
+    interval: usize,
+    pc: usize,
+    is_blocked: bool,
+    has_lock: bool,
+}
+
+/// A state.
+#[derive(Debug, Clone)]
+struct Team {
+    stations: Vec<Station>,
+    channels: PeerChannels,
+    /// What was stored last.
+    bytes: [u8; BYTES],
+    crashes: u8,
+    violation: Option<&'static str>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Run(usize),
+    Deliver(Rank, Rank),
+    Crash,
+}
+
+/// A model.
+#[derive(Clone)]
+struct Setup {
+    scripts: &'static [Script],
+    crashes: u8,
+    /// How often a page is sent anew, unasked.
+    pushes: u8,
+    /// A defect: who has served the page goes on storing unseen.
+    skips_write_protection: bool,
+    migrations: Arc<AtomicU64>,
+    subscriptions: Arc<AtomicU64>,
+}
+
+impl Team {
+    fn new(setup: &Setup, crashes: u8) -> Self {
+        let size = setup.scripts.len() as u16;
+        let station = |rank| {
+            let region = (1, 1, Placement::Block);
+            let settings = Settings {
+                read_ahead: 1,
+                max_pushes: setup.pushes,
+                max_hold_window: Span(0),
+                ..Settings::default()
+            };
+            let peer = sketch::station((rank, size), settings, region);
+            Station {
+                peer,
+                interval: 0,
+                pc: 0,
+                is_blocked: false,
+                has_lock: false,
+            }
+        };
+        Self {
+            stations: (0..size).map(station).collect(),
+            channels: PeerChannels::default(),
+            bytes: [0; BYTES],
+            crashes,
+            violation: None,
+        }
+    }
+
+    fn check_invariant(&mut self, holds: bool, invariant: &'static str) {
+        if !holds {
+            self.violation.get_or_insert(invariant);
+        }
+    }
+
+    fn is_done(&self, setup: &Setup) -> bool {
+        let done = |(station, script): (&Station, &Script)| station.interval == script.len();
+        self.stations.iter().zip(setup.scripts).all(done)
+    }
+
+    fn enabled_steps(&self, setup: &Setup) -> Vec<Step> {
+        let mut steps = Vec::new();
+        if self.violation.is_some() || self.is_done(setup) {
+            return steps;
+        }
+        for (index, station) in self.stations.iter().enumerate() {
+            let script = setup.scripts[index].get(station.interval);
+            let may_run = script.is_some_and(|script| station.pc <= script.len());
+            steps.extend((may_run && !station.is_blocked).then_some(Step::Run(index)));
+        }
+        let busy = self.channels.non_empty();
+        steps.extend(busy.map(|(from, to)| Step::Deliver(from, to)));
+        steps.extend((self.crashes > 0).then_some(Step::Crash));
+        steps
+    }
+
+    fn apply(&mut self, setup: &Setup, step: Step) {
+        match step {
+            Step::Run(index) => self.run(setup, index),
+            Step::Deliver(from, to) => self.deliver(setup, from, to),
+            Step::Crash => *self = Self::new(setup, self.crashes - 1),
+        }
+        self.flush_peers(setup);
+        self.check_state(setup);
+    }
+
+    /// A worker does its next task, or comes to the barrier behind the last one.
+    fn run(&mut self, setup: &Setup, index: usize) {
+        let station = &mut self.stations[index];
+        let Some(op) = setup.scripts[index][station.interval].get(station.pc) else {
+            station.pc += 1;
+            let result = station.peer.arrive(None, BarrierKind::WithinPhase);
+            return self.check_invariant(result.is_ok(), NO_ERROR);
+        };
+        let access = |station: &mut Station, required| {
+            let peer = &mut station.peer;
+            peer.view().access(PAGE) >= required
+                || peer.access(PAGE, required).expect("a weak page")
+        };
+        let done = match *op {
+            Store(at, value) => {
+                access(station, Access::Write).then(|| self.store(index, at, value))
+            }
+            Add(at) => access(station, Access::Write).then(|| {
+                self.check_byte(index, at);
+                self.store(index, at, self.bytes[at] + 1);
+            }),
+            Check => access(station, Access::Read)
+                .then(|| (0..BYTES).for_each(|at| self.check_byte(index, at))),
+            Acquire => {
+                let result = station.peer.acquire(LOCK);
+                station.has_lock = result.expect("the team goes on");
+                station.has_lock.then_some(())
+            }
+            Release => {
+                station.has_lock = false;
+                let result = station.peer.unlock(LOCK);
+                result.expect("the team goes on");
+                Some(())
+            }
+        };
+        let station = &mut self.stations[index];
+        station.is_blocked = done.is_none();
+        station.pc += usize::from(done.is_some());
+    }
+
+    fn store(&mut self, index: usize, at: usize, value: u8) {
+        let view = self.stations[index].peer.view_mut();
+        assert!(view.store(PAGE, at, value));
+        self.bytes[at] = value;
+    }
+
+    fn check_byte(&mut self, index: usize, at: usize) {
+        let found = self.stations[index].peer.view().load(PAGE, at);
+        self.check_invariant(found == Some(self.bytes[at]), VALUES);
+    }
+
+    fn deliver(&mut self, setup: &Setup, from: Rank, to: Rank) {
+        let Some(message) = self.channels.deliver(from, to) else {
+            return;
+        };
+        let is_fetch = matches!(message, ToPeer::Weak(WeakMessage::Fetch { .. }));
+        let station = &mut self.stations[usize::from(to.0)];
+        let result = station.peer.handle(from, message);
+        station.is_blocked = false;
+        if setup.skips_write_protection && is_fetch {
+            let view = station.peer.view_mut();
+            view.set_access(PAGE.into(), Access::Write);
+        }
+        self.check_invariant(result.is_ok(), NO_ERROR);
+    }
+
+    /// Sends what stations want to say, and sees who is released.
+    fn flush_peers(&mut self, setup: &Setup) {
+        for index in 0..self.stations.len() {
+            let station = &mut self.stations[index];
+            self.channels
+                .drain_peer(&mut station.peer, |message| match message {
+                    ToPeer::FromCoordinator(FromCoordinator::Release(release)) => {
+                        let moved = release.weak.migrations.len() as u64;
+                        setup.migrations.fetch_add(moved, Ordering::Relaxed);
+                    }
+                    ToPeer::Weak(WeakMessage::Fetch { subscription, .. }) => {
+                        let times = u64::from(subscription.pushes);
+                        setup.subscriptions.fetch_add(times, Ordering::Relaxed);
+                    }
+                    _ => {}
+                });
+            let interval = station.peer.interval().0 as usize;
+            if station.interval < interval {
+                station.interval = interval;
+                station.pc = 0;
+                let has_arrived = |(other, script): (&Station, &Script)| {
+                    let barrier_pc = script.get(interval - 1).map_or(0, |ops| ops.len() + 1);
+                    other.interval >= interval || other.pc == barrier_pc
+                };
+                let all = self.stations.iter().zip(setup.scripts).all(has_arrived);
+                self.check_invariant(all, BARRIERS);
+            }
+        }
+    }
+
+    fn check_state(&mut self, setup: &Setup) {
+        let holders = self.stations.iter().filter(|station| station.has_lock);
+        let is_exclusive = holders.count() <= 1;
+        self.check_invariant(is_exclusive, LOCKS);
+        let first = self.stations[0].peer.interval();
+        let together = self.stations.iter().all(|s| s.peer.interval() == first);
+        if together {
+            self.check_copyset();
+        }
+        let is_stuck = self.enabled_steps(setup).is_empty() && self.violation.is_none();
+        let is_done = self.is_done(setup);
+        self.check_invariant(!is_stuck || is_done, NO_DEADLOCK);
+    }
+
+    fn check_copyset(&mut self) {
+        let sharing = |station: &Station| station.peer.sharing(PAGE);
+        let homes: Vec<_> = self.stations.iter().filter_map(sharing).collect();
+        let has_copy =
+            |s: &&Station| s.peer.view().access(PAGE) > Access::None && sharing(s).is_none();
+        let copies: Vec<u16> = self
+            .stations
+            .iter()
+            .filter(has_copy)
+            .map(|station| station.peer.rank().0)
+            .collect();
+        let known = |home: &plurix_protocol::team::Sharing| {
+            let is_known = |rank: &u16| home.copyset.contains(Rank(*rank));
+            copies.iter().all(is_known) && (copies.is_empty() || !home.is_exclusive)
+        };
+        let is_right = homes.len() == 1 && homes.iter().all(known);
+        self.check_invariant(is_right, COPYSET);
+    }
+}
+
+const NO_ERROR: &str = "honest stations understand each other";
+const VALUES: &str = "what was stored before is found";
+const BARRIERS: &str = "nobody leaves a barrier before all have come";
+const LOCKS: &str = "a lock has one holder";
+const COPYSET: &str = "one home, which knows of all copies";
+const NO_DEADLOCK: &str = "everybody comes to the end";
+
+impl Model for Setup {
+    type State = Team;
+    type Action = Step;
+
+    fn init_states(&self) -> Vec<Team> {
+        vec![Team::new(self, self.crashes)]
+    }
+
+    fn actions(&self, state: &Team, steps: &mut Vec<Step>) {
+        steps.extend(state.enabled_steps(self));
+    }
+
+    fn next_state(&self, state: &Team, step: Step) -> Option<Team> {
+        let on_panic = |next: &mut Team| next.violation = Some(check::NO_PANIC);
+        let next = check::next_state(state, |next| next.apply(self, step), on_panic);
+        Some(next)
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        check::properties()
+    }
+}
+
+impl Checkable for Setup {
+    fn violation(state: &Team) -> Option<&'static str> {
+        state.violation
+    }
+}
+
+impl Hash for Team {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        for station in &self.stations {
+            format!("{:?}", station.peer).hash(state);
+            (
+                station.interval,
+                station.pc,
+                station.is_blocked,
+                station.has_lock,
+            )
+                .hash(state);
+        }
+        (&self.channels, self.bytes, self.crashes, self.violation).hash(state);
+    }
+}
+
+impl PartialEq for Team {
+    fn eq(&self, other: &Self) -> bool {
+        check::hash_of(self) == check::hash_of(other)
+    }
+}
+
+fn setup(scripts: &'static [Script], crashes: u8) -> Setup {
+    Setup {
+        scripts,
+        crashes,
+        pushes: 0,
+        skips_write_protection: false,
+        migrations: Arc::default(),
+        subscriptions: Arc::default(),
+    }
+}
+
+/// The second one writes alone twice, so that the page moves to it; then both write.
+const MIGRATION: &[Script] = &[
+    &[&[Store(0, 1)], &[], &[], &[Store(1, 2)], &[Check]],
+    &[
+        &[],
+        &[Store(2, 3)],
+        &[Store(2, 4)],
+        &[Store(3, 5)],
+        &[Check],
+    ],
+];
+
+/// Both add under a lock, what they have stored without it is seen behind it.
+const LOCKING: &[Script] = &[
+    &[&[Store(1, 1), Acquire, Add(0), Release], &[Check]],
+    &[&[Store(2, 2), Acquire, Add(0), Release], &[Check]],
+];
+
+/// The home and the coordinator are one; two others meet there.
+const THREE: &[Script] = &[
+    &[&[], &[Store(0, 1)], &[Check]],
+    &[&[Store(1, 2)], &[Store(1, 3)], &[Check]],
+    &[&[], &[Store(2, 4)], &[Check]],
+];
+
+const THREE_LOCKING: &[Script] = &[
+    &[&[Store(1, 1), Acquire, Add(0), Release], &[Check]],
+    &[&[Store(2, 2), Acquire, Add(0), Release], &[Check]],
+    &[&[Store(3, 3), Acquire, Add(0), Release], &[Check]],
+];
+
+/// What is written in one interval is read in the next one, again and again; once somebody else writes as well.
+const READING: &[Script] = &[
+    &[
+        &[Store(0, 1)],
+        &[],
+        &[Store(0, 2)],
+        &[],
+        &[Store(0, 3)],
+        &[],
+    ],
+    &[&[], &[Check], &[], &[Check], &[], &[Check]],
+    &[&[], &[], &[], &[], &[Store(1, 4)], &[]],
+];
+
+/// The page is needed under a lock, while it may be on its way.
+const READING_LOCKED: &[Script] = &[
+    &[
+        &[Store(0, 1)],
+        &[],
+        &[Store(0, 2)],
+        &[],
+        &[Store(0, 3)],
+        &[Acquire, Add(0), Release],
+        &[Check],
+    ],
+    &[
+        &[],
+        &[Check],
+        &[],
+        &[Check],
+        &[],
+        &[Acquire, Add(0), Release],
+        &[Check],
+    ],
+];
+
+#[test]
+fn page_is_pushed_to_a_regular_reader() {
+    for (name, scripts) in [
+        ("team, reading", READING),
+        ("team, reading, locked", READING_LOCKED),
+    ] {
+        for pushes in [1, 4] {
+            let setup = Setup {
+                pushes,
+                ..setup(scripts, 1)
+            };
+            check::verify(name, &setup);
+            let subscriptions = setup.subscriptions.load(Ordering::Relaxed);
+            assert!(subscriptions > 0, "nothing comes anew");
+        }
+    }
+}
+
+#[test]
+fn home_migrates_to_sole_writer_and_merges_later_writes() {
+    let setup = setup(MIGRATION, 1);
+    check::verify("team, moving", &setup);
+    assert!(
+        setup.migrations.load(Ordering::Relaxed) > 0,
+        "it never moves"
+    );
+}
+
+#[test]
+fn stations_share_a_page_and_a_lock() {
+    for (name, scripts) in [
+        ("team, locking", LOCKING),
+        ("team, three", THREE),
+        ("team, three, locking", THREE_LOCKING),
+    ] {
+        check::verify(name, &setup(scripts, 1));
+    }
+}
+
+#[test]
+fn detects_home_that_skips_write_protection() {
+    let setup = Setup {
+        skips_write_protection: true,
+        ..setup(MIGRATION, 0)
+    };
+    check::expect_violation("team, serves unseen", &setup, VALUES);
+}

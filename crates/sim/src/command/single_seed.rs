@@ -1,0 +1,75 @@
+//! Runs one seed: with a summary, its trace, or what went wrong.
+
+use std::process::ExitCode;
+
+use plurix_sim::{Options, Report, Target, record, run_twice};
+
+use super::{failure, write_trace};
+use crate::RunArgs;
+
+pub(crate) fn run(arguments: &RunArgs, options: &Options) -> anyhow::Result<ExitCode> {
+    let report = trace_or_run(arguments, options)?;
+    if arguments.output.json {
+        println!("{}", serde_json::to_string(&report)?);
+    } else {
+        match options.target {
+            Target::Cluster => summarize(&report),
+            Target::Team => summarize_team(&report),
+            Target::Servers => summarize(&report),
+        }
+    }
+    if report.failure.is_none() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    // Who asks for a trace wants to see this very run.
+    failure::report_failure(report, arguments, options, arguments.output.trace.is_some())?;
+    Ok(ExitCode::FAILURE)
+}
+
+fn trace_or_run(arguments: &RunArgs, options: &Options) -> anyhow::Result<Report> {
+    let seed = arguments.seeds.seed;
+    if arguments.twice {
+        return Ok(run_twice(seed, options));
+    }
+    let Some(file) = arguments.trace_file() else {
+        return Ok(record(seed, options, 0, arguments.output.trace.is_some()).report);
+    };
+    let recorded = record(seed, options, arguments.output.trace_last, false);
+    write_trace(&recorded, file)?;
+    eprintln!("{} shows the run", file.display());
+    Ok(recorded.report)
+}
+
+fn summarize(report: &Report) {
+    let stats = &report.stats;
+    println!(
+        "seed {}: trace {}, {} events, {:.3} s virtual, {} attempts, {} commits, {} conflicts, \
+         {} misses, {} faults, {} leader ends, {} crashes",
+        report.seed,
+        report.trace_hash,
+        stats.events,
+        report.virtual_ns as f64 / 1e9,
+        stats.attempts,
+        stats.commits,
+        stats.conflicts,
+        stats.misses,
+        stats.faults,
+        stats.leader_exits,
+        stats.crashes
+    );
+}
+
+fn summarize_team(report: &Report) {
+    let stats = &report.stats;
+    println!(
+        "seed {}: trace {}, {} events, {:.3} ms virtual, {} stations, {} steps, {} misses, {} faults",
+        report.seed,
+        report.trace_hash,
+        stats.events,
+        report.virtual_ns as f64 / 1e6,
+        report.stations,
+        stats.scripts.values().sum::<u64>(),
+        stats.misses,
+        stats.faults
+    );
+}

@@ -1,0 +1,126 @@
+//! Allocates blocks of all sizes, fills each with a pattern of its own, looks at it later and frees
+//! it. A block that two have is found by its pattern; a block that nobody has, by the count of the
+//! allocator.
+
+use plurix::{Ptr, Result, Station, plain};
+
+use super::program::{Program, ProgramRandom};
+use super::report::Env;
+
+const ORACLE: &str = "allocator";
+/// Blocks that one station has at most.
+const BLOCKS: usize = 24;
+/// The longest block, in words: four pages.
+const WORDS_MAX: u64 = 2048;
+
+/// One block, if there is one, and the word that it is full of.
+#[plain]
+#[derive(Default)]
+struct Slot {
+    block: Ptr<[u64]>,
+    pattern: u64,
+}
+
+/// The program of one station.
+#[derive(Debug)]
+pub(super) struct AllocatorChurn {
+    root: String,
+}
+
+impl AllocatorChurn {
+    pub(super) fn new(index: usize) -> Self {
+        Self {
+            root: format!("blocks of {index}"),
+        }
+    }
+}
+
+/// A block that is not as its station left it.
+fn find_mismatch(block: &[u64], pattern: u64) -> Option<usize> {
+    block.iter().position(|word| *word != pattern)
+}
+
+impl Program for AllocatorChurn {
+    fn step(&mut self, station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<()> {
+        let index = random.below(BLOCKS as u64) as usize;
+        let words = random.log_uniform(1..WORDS_MAX) as usize;
+        let pattern = random.unique();
+        let think = random.chance(20).then(|| random.think());
+        let found = env.transaction(station, |recorded| {
+            let tx = &mut *recorded.tx;
+            let slots = match tx.find_root::<[Slot]>(&self.root)? {
+                Some(slots) => slots,
+                None => {
+                    let slots = tx.alloc_slice::<Slot>(BLOCKS)?;
+                    tx.set_root(&self.root, slots)?;
+                    slots
+                }
+            };
+            let slot = slots.get(index).expect("an index below the length");
+            let Slot {
+                block,
+                pattern: old,
+            } = *tx.get(slot)?;
+            let mut found = None;
+            if block.is_null() {
+                let block = tx.alloc_slice::<u64>(words)?;
+                tx.get_mut(block)?.fill(pattern);
+                tx.set(slot, Slot { block, pattern })?;
+            } else {
+                found = find_mismatch(tx.get(block)?, old).map(|word| (block.offset(), word, old));
+                tx.free(block)?;
+                tx.set(slot, Slot::default())?;
+            }
+            if let Some(span) = think {
+                env.think(span);
+            }
+            Ok(found)
+        })?;
+        if let Some((block, word, pattern)) = found {
+            env.report_violation(
+                ORACLE,
+                format!("word {word} of the block at {block:#x} is not {pattern:#x} any more"),
+            );
+        }
+        Ok(())
+    }
+
+    /// Every block is somebody's, and as it was left: each root has a block of its own, beside what
+    /// it stands for.
+    fn final_check(&mut self, station: &mut Station, env: &Env) -> Result<()> {
+        let roots = station.roots()?;
+        let (mut blocks, mut corrupted) = (0u64, None);
+        for root in &roots {
+            blocks += 2;
+            let live = station.transaction(|tx| {
+                let Ok(slots) = tx.root::<[Slot]>(&root.name) else {
+                    return Ok(0);
+                };
+                let slots = tx.get(slots)?.to_vec();
+                let mut live = 0;
+                for slot in slots.iter().filter(|slot| !slot.block.is_null()) {
+                    live += 1;
+                    if let Some(word) = find_mismatch(tx.get(slot.block)?, slot.pattern) {
+                        corrupted = Some((slot.block.offset(), word));
+                    }
+                }
+                Ok(live)
+            })?;
+            blocks += live;
+        }
+        if let Some((block, word)) = corrupted {
+            env.report_violation(
+                ORACLE,
+                format!("word {word} of the block at {block:#x} has changed"),
+            );
+        }
+        let usage = station.usage()?;
+        if usage.blocks != blocks {
+            env.report_violation(
+                ORACLE,
+                format!("{blocks} blocks are known, {} are allocated", usage.blocks),
+            );
+        }
+        Ok(())
+    }
+}

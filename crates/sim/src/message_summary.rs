@@ -1,0 +1,342 @@
+//! Messages as the trace shows them: in one line, without the bytes of pages.
+
+use std::fmt;
+
+use plurix_wire::frame::Message;
+use plurix_wire::message::peer::{
+    FromCoordinator, Home, SequentialMessage, SnoopMessage, ToCoordinator, ToPeer, WeakMessage,
+    WriteNotice,
+};
+use plurix_wire::message::team_checkpoint::TeamCheckpointResponse;
+use plurix_wire::message::{PageRange, Request, StreamItem, ToLeader, ToStation, WriteBack};
+
+use crate::trace::{MessageClass, ShortIncarnation};
+
+/// A message that the trace can show.
+pub(crate) trait Summarize: Message {
+    /// Writes it in one line.
+    fn fmt_summary(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result;
+    /// What it is about.
+    fn class(&self) -> MessageClass;
+}
+
+/// Shows a message when it is written, and costs nothing when it is not.
+pub(crate) struct MessageSummary<'a, M>(pub(crate) &'a M);
+
+impl<M: Summarize> fmt::Display for MessageSummary<'_, M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt_summary(f)
+    }
+}
+
+impl Summarize for ToLeader {
+    fn fmt_summary(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self::Request(sender, request) = self else {
+            return fmt_session(self, f);
+        };
+        let (incarnation, generation) = (ShortIncarnation(sender.incarnation), sender.generation);
+        let commit = match request {
+            Request::Commit(commit) => commit,
+            Request::Fetch {
+                range, snapshot, ..
+            } => {
+                return write!(f, "{incarnation} fetch {} at {snapshot}", Ranges(&[*range]));
+            }
+            Request::Evict { pages } => return write!(f, "{incarnation} drop {}", Ranges(pages)),
+            Request::Stats(_) => return write!(f, "{incarnation} numbers"),
+            Request::WriteBack(changes) => {
+                let WriteBack { through, writes } = changes;
+                return write!(f, "{incarnation} changes through {through} {writes:?}");
+            }
+            other => return write!(f, "{incarnation} {other:?}"),
+        };
+        let (sequence, snapshot) = (commit.sequence, commit.snapshot);
+        write!(
+            f,
+            "commit {incarnation}{sequence} at {generation}{snapshot} reads"
+        )?;
+        for read in &commit.reads {
+            write!(f, " {}:{:x}", read.page, read.cache_lines.0)?;
+        }
+        write!(f, " writes {:?}", commit.writes)
+    }
+
+    fn class(&self) -> MessageClass {
+        match self {
+            Self::Join(_) | Self::Resume(_) => MessageClass::Session,
+            Self::Status | Self::Shutdown | Self::Checkpoint | Self::Query(_) => {
+                MessageClass::Session
+            }
+            Self::ChangeServers { .. } => MessageClass::Session,
+            Self::FollowerRead(_) => MessageClass::Page,
+            Self::Request(_, request) => match request {
+                Request::Commit(_) => MessageClass::Commit,
+                Request::Fetch { .. } | Request::WriteBack(_) => MessageClass::Page,
+                Request::Evict { .. } | Request::Latest => MessageClass::Page,
+                Request::Token { .. } | Request::ReturnToken => MessageClass::Page,
+                Request::Heartbeat
+                | Request::Durable { .. }
+                | Request::Watch
+                | Request::Stats(_) => MessageClass::Heartbeat,
+                Request::Leave | Request::Disconnect => MessageClass::Session,
+            },
+            Self::TeamCheckpoint { .. } => MessageClass::Page,
+        }
+    }
+}
+
+impl Summarize for ToStation {
+    fn fmt_summary(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let batch = match self {
+            Self::Batch(batch) => batch,
+            Self::Welcome(welcome) => {
+                let (station, incarnation) =
+                    (welcome.station, ShortIncarnation(welcome.incarnation));
+                let (term, generation) = (welcome.term, welcome.generation);
+                let (through, count) = (welcome.through, welcome.members.len());
+                return write!(
+                    f,
+                    "welcome {station} as {incarnation}, {term} {generation}{through}, {count} members"
+                );
+            }
+            Self::Rejected(reason) => return write!(f, "refused: {reason}"),
+            Self::TeamCheckpoint(TeamCheckpointResponse::Pages(pages)) => {
+                return write!(f, "pages of a line {}", Ranges(&[pages.range]));
+            }
+            Self::Status(_)
+            | Self::Stopping
+            | Self::Checkpointed(_)
+            | Self::TeamCheckpoint(_)
+            | Self::FollowerPages(_)
+            | Self::QueryResponse(_) => {
+                return write!(f, "{self:?}");
+            }
+        };
+        write!(f, "{} through {} [", batch.sequence, batch.through)?;
+        for (index, item) in batch.items.iter().enumerate() {
+            if index > 0 {
+                f.write_str(", ")?;
+            }
+            fmt_item(item, f)?;
+        }
+        f.write_str(if batch.last { "]." } else { "]…" })
+    }
+
+    fn class(&self) -> MessageClass {
+        let Self::Batch(batch) = self else {
+            return MessageClass::Session;
+        };
+        let has = |wanted: fn(&StreamItem) -> bool| batch.items.iter().any(wanted);
+        if has(|item| {
+            matches!(
+                item,
+                StreamItem::Committed { .. } | StreamItem::Rejected { .. }
+            )
+        }) {
+            MessageClass::Commit
+        } else if has(|item| {
+            matches!(
+                item,
+                StreamItem::Page(_) | StreamItem::Latest | StreamItem::Token
+            )
+        }) {
+            MessageClass::Page
+        } else if batch.items.is_empty() {
+            MessageClass::Heartbeat
+        } else {
+            MessageClass::Stream
+        }
+    }
+}
+
+impl Summarize for ToPeer {
+    fn fmt_summary(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Weak(message) => fmt_weak(message, f),
+            Self::Sequential(message) => fmt_sequential(message, f),
+            Self::ToCoordinator(ToCoordinator::Arrive(arrive)) => {
+                let (interval, weak) = (arrive.interval, &arrive.weak);
+                let (written, wanted) = (
+                    Ranges(&weak.write_notices),
+                    Ranges(&weak.migration_requests),
+                );
+                let sent = &weak.diffs_sent;
+                write!(
+                    f,
+                    "at {interval}, wrote {written}, wants {wanted}, sent {sent:?}"
+                )
+            }
+            Self::ToCoordinator(ToCoordinator::ReturnLocks {
+                locks,
+                write_notices: written,
+            }) => {
+                write!(f, "hands back {locks:?}, wrote {}", Ranges(written))
+            }
+            Self::FromCoordinator(FromCoordinator::Release(release)) => {
+                write!(f, "behind {}, written", release.interval)?;
+                for WriteNotice {
+                    range,
+                    sole_writer: sole,
+                } in &release.weak.write_notices
+                {
+                    write!(f, " {}", Ranges(&[*range]))?;
+                    sole.map_or(Ok(()), |sole| write!(f, " by {sole} alone"))?;
+                }
+                let (moved, expected) = (
+                    Homes(&release.weak.migrations),
+                    &release.weak.diffs_expected,
+                );
+                write!(f, ", moved {moved}, sent {expected:?}")
+            }
+            Self::FromCoordinator(FromCoordinator::Grant {
+                locks,
+                write_notices: written,
+            }) => {
+                write!(f, "grants {locks:?}, written {}", Ranges(written))
+            }
+            Self::Snoop(SnoopMessage::Retransmit(pages)) => {
+                write!(f, "again {}", Ranges(&[pages.range]))
+            }
+            other => write!(f, "{other:?}"),
+        }
+    }
+
+    fn class(&self) -> MessageClass {
+        match self {
+            Self::Weak(WeakMessage::Diffs(_) | WeakMessage::DiffAck(_)) => MessageClass::Stream,
+            Self::Weak(_) | Self::Sequential(_) | Self::Snoop(_) => MessageClass::Page,
+            Self::ToCoordinator(ToCoordinator::FetchAdd { .. })
+            | Self::FromCoordinator(FromCoordinator::FetchAddResult(_)) => MessageClass::Heartbeat,
+            Self::ToCoordinator(_) | Self::FromCoordinator(_) => MessageClass::Commit,
+            Self::Leave | Self::Abort | Self::Heartbeat => MessageClass::Session,
+        }
+    }
+}
+
+fn fmt_weak(message: &WeakMessage, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    match message {
+        WeakMessage::Claim { interval, range } => {
+            write!(f, "claim {} in {interval}", Ranges(&[*range]))
+        }
+        WeakMessage::Claimed(homes) => write!(f, "claimed {}", Homes(homes)),
+        WeakMessage::Fetch {
+            interval,
+            range,
+            subscription,
+        } => {
+            write!(f, "fetch {} in {interval}", Ranges(&[*range]))?;
+            match subscription.pushes {
+                0 => Ok(()),
+                times => write!(f, ", then {times} times"),
+            }
+        }
+        WeakMessage::Pages { pages, .. } if pages.bytes.is_empty() => {
+            write!(f, "zeros {}", Ranges(&[pages.range]))
+        }
+        WeakMessage::Pages { pages, .. } => write!(f, "pages {}", Ranges(&[pages.range])),
+        WeakMessage::Diffs(changes) => {
+            write!(f, "changes of {}: {:?}", changes.interval, changes.diffs)
+        }
+        WeakMessage::DiffAck(count) => write!(f, "applied {count}"),
+    }
+}
+
+fn fmt_sequential(message: &SequentialMessage, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    match message {
+        SequentialMessage::Request(request) => {
+            let (requester, interval, range) = (
+                request.requester,
+                request.interval,
+                Ranges(&[request.range]),
+            );
+            let purpose = if request.is_write { "own" } else { "load" };
+            write!(f, "{requester} wants to {purpose} {range} in {interval}")
+        }
+        SequentialMessage::ReadCopies(pages) => write!(f, "copies of {}", Ranges(&[pages.range])),
+        SequentialMessage::Push(pages) => write!(f, "copies anew of {}", Ranges(&[pages.range])),
+        SequentialMessage::Grant(grant) => {
+            let (range, content) = (Ranges(&[grant.pages.range]), grant.content);
+            let copies: Vec<u16> = grant.copyset.iter().map(|rank| rank.0).collect();
+            write!(f, "grants {range}, {content:?}, copies at {copies:?}")
+        }
+        SequentialMessage::Invalidate { range, new_owner } => {
+            write!(f, "drop {} for {new_owner}", Ranges(&[*range]))
+        }
+        SequentialMessage::InvalidateAck(range) => write!(f, "dropped {}", Ranges(&[*range])),
+    }
+}
+
+/// Where pages are kept.
+struct Homes<'a>(&'a [Home]);
+
+impl fmt::Display for Homes<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.0.is_empty() {
+            return f.write_str("nothing");
+        }
+        for (index, home) in self.0.iter().enumerate() {
+            let comma = if index > 0 { "," } else { "" };
+            write!(f, "{comma}{} to {}", Ranges(&[home.range]), home.rank)?;
+        }
+        Ok(())
+    }
+}
+
+fn fmt_session(message: &ToLeader, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    match message {
+        ToLeader::Join(join) => match join.station {
+            Some(station) => write!(f, "join as {station}"),
+            None => f.write_str("join"),
+        },
+        ToLeader::Resume(resume) => {
+            let (incarnation, pages) =
+                (ShortIncarnation(resume.incarnation), Ranges(&resume.pages));
+            let (generation, through) = (resume.generation, resume.through);
+            write!(
+                f,
+                "resume {incarnation} at {generation}{through} with {pages}"
+            )
+        }
+        other => write!(f, "{other:?}"),
+    }
+}
+
+/// Runs of pages, as `p3` or `p3-p5`.
+struct Ranges<'a>(&'a [PageRange]);
+
+impl fmt::Display for Ranges<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.0.is_empty() {
+            return f.write_str("no pages");
+        }
+        for (index, range) in self.0.iter().enumerate() {
+            let comma = if index > 0 { "," } else { "" };
+            write!(f, "{comma}{}", range.first)?;
+            if range.count > 1 {
+                write!(
+                    f,
+                    "-p{}",
+                    u64::from(range.first.0) + u64::from(range.count) - 1
+                )?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn fmt_item(item: &StreamItem, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    match item {
+        StreamItem::Committed { sequence, number } => write!(f, "{sequence}={number}"),
+        StreamItem::Rejected { sequence, .. } => write!(f, "{sequence} refused"),
+        StreamItem::Delta(delta) => write!(f, "delta {}", delta.number),
+        StreamItem::Page(page) => write!(f, "page {} {}..{}", page.page, page.base, page.held_from),
+        StreamItem::CacheLines(lines) => write!(f, "lines {} {:?}", lines.number, lines.writes),
+        StreamItem::Invalidated(ranges) => write!(f, "invalidated {}", Ranges(ranges)),
+        StreamItem::Recall(ranges) => write!(f, "recall {}", Ranges(ranges)),
+        StreamItem::WriteBackAck => f.write_str("taken"),
+        StreamItem::Latest => f.write_str("latest"),
+        StreamItem::Token => f.write_str("token"),
+        StreamItem::Joined(member) => write!(f, "joined {}", ShortIncarnation(member.incarnation)),
+        StreamItem::Left(incarnation) => write!(f, "left {}", ShortIncarnation(*incarnation)),
+    }
+}

@@ -1,0 +1,69 @@
+//! Silent faults between the hosts of a team: directed partitions, and hosts that vanish.
+
+use plurix_protocol::{ConnectionId, Time};
+
+use super::{Endpoints, Network, Side};
+use crate::trace::Lane;
+
+const SIDES: [Side; 2] = [Side::Server, Side::Client];
+
+impl Network {
+    /// Drops the packets from one station to another until `until`. TCP retransmits them afterwards.
+    pub(crate) fn block(&mut self, from_to: [usize; 2], until: Time) {
+        let end = self.blocks.entry(from_to).or_default();
+        *end = until.max(*end);
+    }
+
+    /// When the last partition between two stations ends or has ended, in either direction.
+    pub(crate) fn partitioned_until(&self, [one, other]: [usize; 2]) -> Option<Time> {
+        let until = |from_to| self.blocks.get(&from_to).copied();
+        until([one, other]).max(until([other, one]))
+    }
+
+    /// Whether any two stations are partitioned at `now`.
+    pub(crate) fn has_partition(&self, now: Time) -> bool {
+        self.blocks.values().any(|until| *until > now)
+    }
+
+    /// Whether two stations are partitioned for good.
+    pub(crate) fn has_permanent_partition(&self) -> bool {
+        self.blocks.values().any(|until| *until == Time(u64::MAX))
+    }
+
+    /// Until when a partition holds back what arrives at this end of a team link.
+    pub(super) fn blocked_until(&self, now: Time, id: ConnectionId, at: Side) -> Option<Time> {
+        let Endpoints::Team(stations) = self.endpoints(id)? else {
+            return None;
+        };
+        let from_to = [at.other(), at].map(|side| stations[side as usize]);
+        self.blocks
+            .get(&from_to)
+            .copied()
+            .filter(|until| *until > now)
+    }
+
+    /// The connections that a station has open.
+    pub(crate) fn connections_of(&self, station: usize) -> Vec<ConnectionId> {
+        let links = self.links.iter().filter(|(_, link)| {
+            let is_open_here = |side| {
+                link.endpoints.at(side) == Lane::Station(station) && link.open[side as usize]
+            };
+            SIDES.into_iter().any(is_open_here)
+        });
+        links.map(|(id, _)| *id).collect()
+    }
+
+    /// The station's host sends nothing more, not even the end of a connection. Frames that are
+    /// already on their way still arrive.
+    pub(crate) fn vanish(&mut self, station: usize) {
+        for id in self.connections_of(station) {
+            SIDES.into_iter().for_each(|side| self.black_hole(id, side));
+        }
+        self.move_host(station);
+    }
+
+    /// The station's successor runs on another host, which is not partitioned from its peers.
+    pub(crate) fn move_host(&mut self, station: usize) {
+        self.blocks.retain(|pair, _| !pair.contains(&station));
+    }
+}

@@ -1,0 +1,50 @@
+//! A plan in few words, for the first line of a trace; all of it is in the second.
+
+use std::fmt;
+
+use super::Plan;
+
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let team = &self.team;
+        if !team.worker_stations.is_empty() {
+            let (stations, workers) = (team.stations, team.worker_stations.len());
+            let (regions, intervals) = (team.regions.len(), team.intervals);
+            let race = if team.has_race { ", with a race" } else { "" };
+            let memory = if team.share_host_memory {
+                ", with the same memory"
+            } else {
+                ""
+            };
+            let logs = if team.message_logging {
+                ", with logs"
+            } else {
+                ""
+            };
+            let silent = team.silent.as_ref().map_or("", |_| ", with silent faults");
+            return write!(
+                f,
+                "a team of {stations} stations and {workers} workers, {regions} regions, \
+                 {intervals} intervals{race}{logs}{memory}{silent}"
+            );
+        }
+        let (mix, stations, observers) = (self.mix, self.stations, self.observers);
+        write!(f, "{mix:?}, {stations} stations ({observers} observers)")?;
+        if let Some(scenario) = self.scenario {
+            write!(f, ", {scenario:?}")?;
+        }
+        write!(f, ", {:?}", self.leader.durability)?;
+        if let Some(checkpoint) = &self.leader.checkpoint {
+            write!(f, ", {:?} checkpoints", checkpoint.strategy)?;
+        }
+        match self.library {
+            Some(kind) => write!(f, "; library: {kind:?}")?,
+            None => write!(f, "; scripts: {:?}", self.workload.scripts)?,
+        }
+        write!(f, "; faults for {} ms:", self.chaos_duration.as_millis())?;
+        for (fault, mean) in &self.faults {
+            write!(f, " {} ~{} ms", fault.name(), mean.as_millis())?;
+        }
+        Ok(())
+    }
+}

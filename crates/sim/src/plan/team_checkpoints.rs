@@ -1,0 +1,155 @@
+//! What a seed decides of a team's recovery lines: whether there are any, how often, how fast they are handed
+//! over, what the page server keeps, and what of it breaks.
+
+use std::ops::Range;
+
+use plurix_protocol::Span;
+use plurix_protocol::leader::CheckpointSettings;
+use plurix_wire::CheckpointStrategy;
+
+use super::Plan;
+use crate::nemesis::Fault;
+use crate::random::Random;
+
+/// See the module's text.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct TeamCheckpointPlan {
+    /// Whether the barrier of an interval ends a phase.
+    pub(crate) phase_ends: Vec<bool>,
+    /// How many of a hundred of these shall be cuts.
+    pub(crate) request_percent: u64,
+    /// Pages that are collected at a time,
+    pub(crate) pages_per_batch: usize,
+    /// and time between two of them, in microseconds.
+    pub(crate) collect_us: Range<u64>,
+    /// Workers wait until a line is on disk.
+    pub(crate) is_blocking: bool,
+    /// What breaks when keepers have sent so many messages, ascending.
+    pub(crate) triggers: Vec<(u64, Fault)>,
+}
+
+/// What the faults of a plan make likely.
+#[derive(Debug, Clone, Copy)]
+enum CheckpointScenario {
+    /// Everything.
+    Any,
+    /// Parts of a line are still under way when the next formation begins, with the same lives.
+    SlowShards,
+    /// The page server's machine loses power while lines are on their way to its disk.
+    PowerFailure,
+}
+
+/// Most of what can go wrong does so while a line is being handed over.
+const CHECKPOINT_FAULTS: [Fault; 10] = [
+    Fault::PowerCut,
+    Fault::CrashStation,
+    Fault::CrashStation,
+    Fault::KillLeader,
+    Fault::KillLeader,
+    Fault::CutCheckpointLink,
+    Fault::CutCheckpointLink,
+    Fault::CutTeamLink,
+    Fault::CutTeamLink,
+    Fault::DiskFull,
+];
+
+impl Plan {
+    /// Decides whether the team has recovery lines, and all that belongs to them.
+    pub(super) fn draw_team_checkpoints(&mut self, random: &mut Random) {
+        let Some(scenario) = CheckpointScenario::from_percentile(random.below(100)) else {
+            return;
+        };
+        let ends_percent = random.pick(&[50, 100, 100]);
+        // In the end all is read, and nobody goes on from there.
+        let barriers = self.team.intervals + random.pick(&[0, 2, 6]);
+        self.leader.checkpoint = random.chance(75).then(|| CheckpointSettings {
+            strategy: random.pick(&[
+                CheckpointStrategy::NonBlocking,
+                CheckpointStrategy::NonBlocking,
+                CheckpointStrategy::Log,
+            ]),
+            interval: Span::from_micros(random.log_uniform(50..50_000)),
+            changed_bytes: random.pick(&[4096, 1 << 20]),
+        });
+        self.leader.resident_pages_max = random.pick(&[usize::MAX, usize::MAX, 3]);
+        self.disk.job_us = random.pick(&[1..50, 20..2_000]);
+        self.disk.pages_per_iteration = random.pick(&[1, 4, 100]);
+        self.disk.segment_bytes = random.pick(&[64 << 10, 1 << 20]);
+        self.network.delay_us = random.pick(&[1..5, 5..100, 50..2_000]);
+        let trigger = |random: &mut Random| {
+            (
+                random.log_uniform(1..150),
+                random.pick(scenario.fault_kinds()),
+            )
+        };
+        let count = random.pick(scenario.trigger_counts());
+        let mut triggers: Vec<_> = (0..count).map(|_| trigger(random)).collect();
+        triggers.sort_by_key(|(messages, _)| *messages);
+        self.team.checkpoints = TeamCheckpointPlan {
+            phase_ends: (0..barriers).map(|_| random.chance(ends_percent)).collect(),
+            request_percent: random.pick(&[30, 100, 100]),
+            pages_per_batch: random.pick(&[1, 2, 64]),
+            collect_us: random.pick(&[1..5, 10..200, 100..3_000]),
+            is_blocking: random.chance(25),
+            triggers,
+        };
+        let count = random.pick(&[0, 1, 2, 4]);
+        let timed_fault = |_| {
+            let span = Span::from_micros(random.log_uniform(1_000..400_000));
+            (span, random.pick(&CHECKPOINT_FAULTS))
+        };
+        let timed_faults = (0..count).map(timed_fault);
+        self.team.timed_faults.extend(timed_faults);
+        scenario.apply(self);
+        self.team.intervals = self.team.checkpoints.phase_ends.len();
+    }
+}
+
+impl CheckpointScenario {
+    /// The story of a team, of each hundred; for some there are no lines at all.
+    fn from_percentile(percent: u64) -> Option<Self> {
+        match percent {
+            0..55 => Some(Self::Any),
+            55..63 => Some(Self::SlowShards),
+            63..71 => Some(Self::PowerFailure),
+            _ => None,
+        }
+    }
+
+    /// How much breaks while lines are being handed over,
+    fn trigger_counts(self) -> &'static [usize] {
+        match self {
+            Self::Any => &[0, 1, 3, 8],
+            Self::SlowShards => &[1, 3, 8],
+            Self::PowerFailure => &[3, 8, 16],
+        }
+    }
+
+    /// and what.
+    fn fault_kinds(self) -> &'static [Fault] {
+        use Fault::{CrashStation, CutTeamLink, KillLeader, PowerCut};
+        match self {
+            Self::Any => &CHECKPOINT_FAULTS,
+            Self::SlowShards => &[CutTeamLink],
+            Self::PowerFailure => &[CrashStation, KillLeader, PowerCut, PowerCut],
+        }
+    }
+
+    /// Makes a plan that is drawn to its end fit for the story.
+    fn apply(self, plan: &mut Plan) {
+        let checkpoints = &mut plan.team.checkpoints;
+        match self {
+            Self::Any => return,
+            Self::SlowShards => plan.network.delay_us = 1_000..8_000,
+            Self::PowerFailure => {
+                (plan.disk.job_us, plan.disk.pages_per_iteration) = (2_000..20_000, 4);
+                checkpoints.is_blocking = false;
+                checkpoints
+                    .phase_ends
+                    .resize(4 + checkpoints.phase_ends.len(), true);
+            }
+        }
+        (checkpoints.request_percent, checkpoints.pages_per_batch) = (100, 64);
+        checkpoints.phase_ends.fill(true);
+    }
+}

@@ -1,0 +1,195 @@
+//! What breaks among page servers.
+
+use plurix_protocol::Span;
+use plurix_wire::server_membership::Role;
+
+use super::{Event, World};
+use crate::oracle::Violation;
+use crate::random::{Random, RandomStream};
+
+impl World {
+    /// A fault's time has come. What each draws does not depend on which of the others are masked out.
+    pub(super) fn on_fault_due(&mut self) -> Result<(), Violation> {
+        if !self.faults_enabled {
+            return Ok(());
+        }
+        let span = self.fault_schedule_rng.around(Span::from_millis(500));
+        self.schedule_after(span, Event::Fault);
+        let index = self.fault_count;
+        self.fault_count += 1;
+        if !self.mask.has_fault(index) {
+            return Ok(());
+        }
+        self.stats.faults += 1;
+        let fault_rng = Random::new(self.seed, RandomStream::Fault(index));
+        let shared_rng = std::mem::replace(&mut self.rng, fault_rng);
+        self.inject_random_fault();
+        self.rng = shared_rng;
+        Ok(())
+    }
+
+    fn inject_random_fault(&mut self) {
+        let count = self.hosts.len();
+        let victim = match self.rng.chance(50) {
+            true => self.rng.below(count as u64) as usize,
+            // Who leads is the most interesting one.
+            false => {
+                let is_leader =
+                    |host: &super::Host| host.core.as_ref().is_some_and(|it| it.is_leader());
+                self.hosts.iter().position(is_leader).unwrap_or(0)
+            }
+        };
+        let kind = match self.network_faults_only {
+            true => 64 + self.rng.below(36),
+            false => self.rng.below(100),
+        };
+        let name = match kind {
+            0..25 => {
+                self.stop_server(victim, false);
+                "kill"
+            }
+            25..30 => {
+                self.corrupt_heap(victim);
+                "damage"
+            }
+            30..35 => {
+                if self.hosts.len() > 2 && self.is_fully_replicated() {
+                    self.change_membership(victim, false);
+                    let span = self.rng.around(Span::from_millis(800));
+                    self.schedule_after(span, Event::ChangeMembership(victim, true));
+                }
+                "dismiss"
+            }
+            35..45 => {
+                self.stop_server(victim, true);
+                "power-cut"
+            }
+            45..49 => {
+                (0..count).for_each(|host| self.stop_server(host, true));
+                "power-cut-of-all"
+            }
+            49..64 => {
+                let span = self.rng.around(Span::from_millis(900));
+                let host = &mut self.hosts[victim];
+                host.frozen_until = self.now + span;
+                host.unavailable_until = host.unavailable_until.max(self.now + span);
+                self.note(format_args!("server {victim} is stopped for {span:?}"));
+                "freeze"
+            }
+            64..90 => {
+                self.partition(victim);
+                "partition"
+            }
+            _ => {
+                let other = self.rng.below(count as u64) as usize;
+                if other != victim {
+                    self.note(format_args!("{victim} and {other} lose their connection"));
+                    self.disconnect_servers(victim, other, false);
+                }
+                "break"
+            }
+        };
+        *self.stats.faults_by_kind.entry(name).or_default() += 1;
+    }
+
+    /// Whether all servers count and have a heap. One can be done without then, and whoever has no heap needs others
+    /// that can elect a leader.
+    pub(super) fn is_fully_replicated(&self) -> bool {
+        let is_missing = |host: &super::Host| host.is_damaged || host.is_removed;
+        let leader = self.hosts.iter().find(|host| host.is_open());
+        let replica = leader.and_then(|host| host.core.as_ref()?.replica());
+        let all_are_voters = replica.is_some_and(|replica| {
+            let servers = replica.committed_servers();
+            let voters = servers.all.iter().filter(|it| it.role == Role::Voter);
+            // Nor does anybody's log end with a change that did not come about.
+            let agrees = |host: &super::Host| {
+                let replica = host.core.as_ref().and_then(|core| core.replica());
+                replica.is_some_and(|replica| replica.servers() == servers)
+            };
+            let is_settled = replica.is_membership_stable() && self.hosts.iter().all(agrees);
+            is_settled && voters.count() == self.hosts.len()
+        });
+        all_are_voters && !self.hosts.iter().any(is_missing)
+    }
+
+    /// A server's heap cannot be read any more.
+    fn corrupt_heap(&mut self, victim: usize) {
+        // Beside a witness there is one other heap, whose machine may lose its power next.
+        let has_witness = self.hosts.iter().any(super::Host::is_witness);
+        if self.hosts.len() > 2 && !has_witness && self.is_fully_replicated() {
+            self.note(format_args!("the heap of server {victim} is damaged"));
+            self.stop_server(victim, false);
+            self.hosts[victim].is_damaged = true;
+        }
+    }
+
+    /// Whoever leads is told that a server may join, or is to leave.
+    pub(super) fn change_membership(&mut self, server: usize, joins: bool) {
+        if joins && !self.faults_enabled && !self.is_quiescing {
+            // Whoever leads may have been deposed without knowing, and forgets it.
+            self.schedule_after(
+                Span::from_millis(500),
+                Event::ChangeMembership(server, joins),
+            );
+        }
+        let leader = self.hosts.iter().position(super::Host::is_open);
+        let Some(leader) = leader else {
+            if joins && self.faults_enabled {
+                self.schedule_after(
+                    Span::from_millis(100),
+                    Event::ChangeMembership(server, joins),
+                );
+            }
+            return;
+        };
+        self.note(format_args!("server {server} is to join: {joins}"));
+        self.hosts[server].is_removed = !joins;
+        if let Some(core) = &mut self.hosts[leader].core {
+            core.change_servers(super::address(server), joins);
+        }
+    }
+
+    /// A server is cut off from some others, perhaps in one direction alone.
+    fn partition(&mut self, victim: usize) {
+        // Long enough, in some runs, that clients work with a new leader while others still ask the old one.
+        let mean_ms = if self.network_faults_only {
+            3_000
+        } else {
+            1_200
+        };
+        let span = self.rng.around(Span::from_millis(mean_ms));
+        let until = self.now + span;
+        let directions = self
+            .rng
+            .pick(&[[true, true], [true, true], [true, false], [false, true]]);
+        let percent = self.rng.pick(&[100, 100, 60]);
+        self.note(format_args!(
+            "server {victim} is cut off for {span:?}, {directions:?}"
+        ));
+        for client in 0..self.clients.len() {
+            // What it has asked there is not waited for by those who stay.
+            if self.rng.chance(50) {
+                self.clients[client].partition_from(victim, until);
+            }
+        }
+        for other in 0..self.hosts.len() {
+            if other == victim || !self.rng.chance(percent) {
+                continue;
+            }
+            for (direction, is_blocked) in [(victim, other), (other, victim)]
+                .into_iter()
+                .zip(directions)
+            {
+                if is_blocked {
+                    for host in [victim, other] {
+                        let host = &mut self.hosts[host];
+                        host.unavailable_until = host.unavailable_until.max(until);
+                    }
+                    self.partitions.insert(direction, until);
+                    let arrival = self.arrivals.entry(direction).or_default();
+                    *arrival = (*arrival).max(until);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,579 @@
+//! A page server's machine: its disk, and the process on it.
+
+use std::hash::{Hash, Hasher};
+
+use plurix_protocol::leader::{self, CheckpointSettings};
+use plurix_protocol::replication::{self, Settings as ReplicaSettings};
+use plurix_protocol::{ConnectionId, Span, Time};
+use plurix_server::core::{CheckpointProgress, Core, Output, ReplicaConfig};
+use plurix_store::simulated::{Granularity, Machine, SimulatedDisk};
+use plurix_store::{BootId, Options, Store};
+use plurix_wire::message::replication::ToServer;
+use plurix_wire::message::{FollowerPages, ToLeader};
+use plurix_wire::server_membership::HardState;
+use plurix_wire::wal_record::{Body, Record};
+use plurix_wire::{
+    CheckpointStrategy, CommitNumber, Durability, Generation, PAGE_BYTES, PageNumber, ServerId,
+    Term,
+};
+use rustc_hash::FxHasher;
+
+use super::{Event, ORACLE, PAGES, World, address, violation};
+use crate::oracle::{Violation, demand};
+use crate::random::Random;
+use crate::server::CLUSTER;
+use crate::stats::CoveragePoint;
+
+/// A server that was away so lately may not have voted yet.
+const REJOIN_GRACE: Span = Span::from_millis(2_000);
+
+/// See the module's text.
+pub(super) struct Host {
+    machine: Machine,
+    options: Options,
+    settings: leader::Settings,
+    config: ReplicaConfig,
+    pub(super) core: Option<Core<SimulatedDisk>>,
+    /// Counts processes.
+    pub(super) current_process: u64,
+    pub(super) frozen_until: Time,
+    /// Its heap is to be replaced by a copy of another server's.
+    pub(super) is_damaged: bool,
+    /// It is to leave the others, or has left them.
+    pub(super) is_removed: bool,
+    /// It is down, stopped or cut off until then, or was.
+    pub(super) unavailable_until: Time,
+    tick_at: Option<Time>,
+    /// Its clock's rate, in thousandths.
+    clock_rate_permille: u64,
+    boots: u64,
+    /// What the records of its log are.
+    log: Vec<u64>,
+    /// How many of them were compared.
+    checked_records: usize,
+}
+
+impl Host {
+    pub(super) fn id(&self) -> ServerId {
+        self.config.id
+    }
+
+    pub(super) fn is_witness(&self) -> bool {
+        self.config.is_witness
+    }
+
+    /// What it has of a page for a client that the leader has sent elsewhere.
+    pub(super) fn follower_read(&mut self, page: PageNumber) -> Result<FollowerPages, Violation> {
+        let pages = self
+            .core
+            .as_mut()
+            .map(|core| core.serve_follower_read(&[page.into()]));
+        let pages = pages.transpose().map_err(violation)?;
+        Ok(pages.unwrap_or_else(|| FollowerPages {
+            term: Term(0),
+            generation: Generation(0),
+            through: CommitNumber(0),
+            pages: Vec::new(),
+        }))
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.core.as_ref().is_some_and(Core::is_ready)
+    }
+
+    fn local_time(&self, now: Time) -> Time {
+        Time(now.0 / 1000 * self.clock_rate_permille + 1)
+    }
+
+    /// When the clock of the world shows what this one shows at `time`.
+    fn virtual_time_of(&self, time: Time) -> Time {
+        Time(time.0.saturating_sub(1).saturating_mul(1000) / self.clock_rate_permille + 1_000)
+    }
+}
+
+/// So many machines, whose servers have the same settings.
+pub(super) fn draw(count: usize, random: &mut Random) -> Vec<Host> {
+    let durability = random.pick(&[Durability::Memory, Durability::Memory, Durability::Durable]);
+    let heap_bytes = u64::from(PAGES + 13) * PAGE_BYTES as u64;
+    let strategy = random.pick(&[
+        None,
+        Some(CheckpointStrategy::NonBlocking),
+        Some(CheckpointStrategy::Log),
+        Some(CheckpointStrategy::Independent),
+    ]);
+    let interval = Span::from_millis(random.within(5..400));
+    let mut settings = leader::Settings::new(heap_bytes, durability);
+    settings.checkpoint = strategy.map(|strategy| CheckpointSettings {
+        strategy,
+        interval,
+        changed_bytes: u64::MAX,
+    });
+    settings.resident_pages_max = random.pick(&[1, usize::MAX]);
+    settings.failure_timeout = Span::from_millis(4_000);
+    settings.resume_timeout = Span::from_millis(4_000);
+    let mut options = Options::new(heap_bytes, CLUSTER, BootId([1; 16]));
+    options.commit_bytes_max = 8 << 10;
+    options.segment_bytes = 16 << 10;
+    options.durability = durability;
+    options.is_replicated = true;
+    let servers: Vec<_> = (0..count).map(address).collect();
+    // Two with a heap are the fewest beside one.
+    let has_witness = count == 3 && random.chance(20);
+    let hosts = (0..count).map(|index| Host {
+        machine: Machine::new(),
+        options: options.clone(),
+        settings: leader::Settings {
+            // A witness keeps nothing.
+            checkpoint: settings.checkpoint.filter(|_| !has_witness || index != 2),
+            ..settings.clone()
+        },
+        config: ReplicaConfig {
+            id: ServerId(100 + index as u64),
+            address: address(index),
+            servers: servers.clone(),
+            is_founder: index == 0,
+            is_witness: has_witness && index == 2,
+            settings: ReplicaSettings::default(),
+        },
+        core: None,
+        current_process: 0,
+        frozen_until: Time(0),
+        is_damaged: false,
+        is_removed: false,
+        unavailable_until: Time(0),
+        tick_at: None,
+        clock_rate_permille: random.within(930..1070),
+        boots: 1,
+        log: Vec::new(),
+        checked_records: 0,
+    });
+    hosts.collect()
+}
+
+/// What a record is, in a number.
+fn digest(record: &Record) -> u64 {
+    let mut hasher = FxHasher::default();
+    record.hash(&mut hasher);
+    hasher.finish()
+}
+
+impl World {
+    pub(super) fn start_server(&mut self, index: usize) -> Result<(), Violation> {
+        let host = &mut self.hosts[index];
+        if host.core.is_some() {
+            return Ok(());
+        }
+        let was_damaged = host.is_damaged;
+        if was_damaged && !self.repair(index) {
+            self.schedule_after(Span::from_millis(50), Event::Start(index));
+            return Ok(());
+        }
+        let host = &mut self.hosts[index];
+        let store = Store::create_or_open(host.machine.disk(), host.options.clone());
+        let mut store = store.map_err(violation)?;
+        if was_damaged && let Some(hard_state) = store.hard_state().map_err(violation)? {
+            let hard_state = HardState {
+                is_founder: false,
+                is_recovering: true,
+                truncate_to: None,
+                synced: None,
+                ..hard_state
+            };
+            store.save_hard_state(&hard_state).map_err(violation)?;
+            host.boots += 1;
+        }
+        let (now, settings) = (host.local_time(self.now), host.settings.clone());
+        let joined = Core::join(store, settings, 4, now, host.config.clone());
+        let (core, _) = joined.map_err(violation)?;
+        let records = core.leader().records() as usize;
+        demand!(
+            records <= host.log.len(),
+            "server {index} finds {records} records where {} were written",
+            host.log.len()
+        );
+        host.log.truncate(records);
+        host.checked_records = host.checked_records.min(records);
+        host.current_process += 1;
+        host.unavailable_until = self.now;
+        host.core = Some(core);
+        self.note(format_args!("server {index} starts with {records} records"));
+        for other in 0..self.hosts.len() {
+            if other != index {
+                let span = self.network_rng.micros(100..5_000);
+                self.schedule_after(span, Event::Connect(index, other));
+            }
+        }
+        self.run_iteration(index)
+    }
+
+    /// Ends a process. With its power a machine loses what was not on disk.
+    pub(super) fn stop_server(&mut self, index: usize, loses_power: bool) {
+        self.note(format_args!(
+            "server {index} ends, loses power: {loses_power}"
+        ));
+        self.stats.leader_exits += 1;
+        let host = &mut self.hosts[index];
+        let was_alive = host.core.take().is_some();
+        host.current_process += 1;
+        host.unavailable_until = Time(u64::MAX / 2);
+        (host.frozen_until, host.tick_at) = (Time(0), None);
+        if loses_power {
+            let percent = self.rng.pick(&[0, 50, 95]);
+            let chance = &mut self.rng;
+            host.machine
+                .power_cut(Granularity::Word, |_, _| chance.chance(percent));
+            host.boots += 1;
+            host.options.boot = BootId([host.boots as u8; 16]);
+        } else {
+            host.machine.kill();
+        }
+        if !was_alive {
+            return;
+        }
+        let process_exited = self.rng.chance(50);
+        for other in 0..self.hosts.len() {
+            if other != index {
+                self.disconnect_servers(index, other, process_exited);
+            }
+        }
+        self.disconnect_clients(index);
+        let span = self.rng.around(Span::from_millis(300));
+        self.schedule_after(span, Event::Start(index));
+    }
+
+    /// All clients of a server lose their connections.
+    pub(super) fn disconnect_clients(&mut self, index: usize) {
+        for client in 0..self.clients.len() {
+            if let Some((server, _, connection)) = self.clients[client].connection
+                && server == index
+            {
+                let span = self.network_rng.micros(20..2_000);
+                self.schedule_after(span, Event::ClientDisconnected { client, connection });
+            }
+        }
+    }
+
+    pub(super) fn tick_server(&mut self, index: usize) -> Result<(), Violation> {
+        let host = &mut self.hosts[index];
+        host.tick_at = None;
+        let now = host.local_time(self.now);
+        if let Some(core) = &mut host.core {
+            core.tick(now).map_err(violation)?;
+        }
+        self.run_iteration(index)
+    }
+
+    /// A server hears what has happened between the servers.
+    pub(super) fn on_replication_event(
+        &mut self,
+        index: usize,
+        event: replication::Event,
+    ) -> Result<(), Violation> {
+        let host = &mut self.hosts[index];
+        let now = host.local_time(self.now);
+        if let Some(core) = &mut host.core {
+            core.handle_replica_event(now, event).map_err(violation)?;
+        }
+        self.run_iteration(index)
+    }
+
+    /// A client has said something.
+    pub(super) fn on_client_request(
+        &mut self,
+        index: usize,
+        process_id: u64,
+        connection: ConnectionId,
+        message: ToLeader,
+    ) -> Result<(), Violation> {
+        let host = &mut self.hosts[index];
+        if host.current_process != process_id {
+            return Ok(());
+        }
+        let now = host.local_time(self.now);
+        match &mut host.core {
+            Some(core) if core.is_ready() => {
+                core.handle(now, leader::Event::Message(connection, message));
+            }
+            _ => self.close(connection),
+        }
+        self.run_iteration(index)
+    }
+
+    fn close(&mut self, connection: ConnectionId) {
+        let of = |it: &super::Client| it.connection.is_some_and(|(.., id)| id == connection);
+        if let Some(client) = self.clients.iter().position(of) {
+            let span = self.network_rng.micros(20..300);
+            self.schedule_after(span, Event::ClientDisconnected { client, connection });
+        }
+    }
+
+    /// Does what a driver does in one turn of its loop.
+    fn run_iteration(&mut self, index: usize) -> Result<(), Violation> {
+        if !self.drain_server_outputs(index)? {
+            return Ok(());
+        }
+        let host = &mut self.hosts[index];
+        let now = host.local_time(self.now);
+        let Some(core) = &mut host.core else {
+            return Ok(());
+        };
+        core.replicate(now).map_err(violation)?;
+        if !self.drain_server_outputs(index)? {
+            return Ok(());
+        }
+        let mut batches = Vec::new();
+        if let Some(core) = &mut self.hosts[index].core {
+            while let Some(batch) = core.batch(now, |_| true) {
+                batches.push(batch);
+            }
+            core.maintain(now);
+            core.poll_sync(now).map_err(violation)?;
+            for _ in 0..8 {
+                match core.advance_checkpoint(now).map_err(violation)? {
+                    CheckpointProgress::Idle => break,
+                    CheckpointProgress::Finished(Ok(taken)) => {
+                        self.stats.cover(CoveragePoint::CheckpointTaken);
+                        let replica = core.replica().expect("it is one of several");
+                        let (position, known) = (taken.stamp.number, replica.committed_number());
+                        demand!(
+                            position <= known,
+                            "server {index} has a checkpoint of {position}, and knows {known} to be on a majority"
+                        );
+                    }
+                    CheckpointProgress::Finished(Err(_)) | CheckpointProgress::Blocking => {}
+                }
+            }
+        }
+        for (connection, message) in batches {
+            self.reply(connection, message);
+        }
+        if !self.drain_server_outputs(index)? {
+            return Ok(());
+        }
+        self.check_committed_prefix(index)?;
+        self.schedule_tick(index);
+        Ok(())
+    }
+
+    fn schedule_tick(&mut self, index: usize) {
+        let host = &mut self.hosts[index];
+        let Some(core) = &host.core else {
+            return;
+        };
+        let earliest = self.now + Span::from_micros(50);
+        let due = match core.is_busy() {
+            true => earliest,
+            false => host.virtual_time_of(core.next_timeout()).max(earliest),
+        };
+        if host.tick_at.is_none_or(|at| at > due) {
+            host.tick_at = Some(due);
+            let process_id = host.current_process;
+            self.schedule_at(due, Event::Tick(index, process_id));
+        }
+    }
+
+    /// Carries out what a core wants; returns whether the process goes on as it is.
+    fn drain_server_outputs(&mut self, index: usize) -> Result<bool, Violation> {
+        let now = self.hosts[index].local_time(self.now);
+        loop {
+            let Some(core) = &mut self.hosts[index].core else {
+                return Ok(false);
+            };
+            let Some(output) = core.poll(now).map_err(violation)? else {
+                return Ok(true);
+            };
+            match output {
+                Output::Appended(record) => self.on_append(index, &record)?,
+                Output::SendServer { server, message } => {
+                    if let ToServer::Vote(vote) = &message
+                        && vote.is_granted
+                    {
+                        let hard_state = core
+                            .store()
+                            .hard_state()
+                            .map_err(violation)?
+                            .unwrap_or_default();
+                        demand!(
+                            (hard_state.term, hard_state.voted_for) == (vote.term, Some(server)),
+                            "server {index} votes for {server} in {}, and has {hard_state:?} on disk",
+                            vote.term
+                        );
+                    }
+                    self.send_to_server(index, server, message);
+                }
+                Output::Send {
+                    connection,
+                    message,
+                } => self.reply(connection, message),
+                Output::Close { connection } => self.close(connection),
+                Output::BecameLeader(term) => {
+                    self.stats.cover(CoveragePoint::Elected);
+                    self.note(format_args!("server {index} leads in {term}"));
+                }
+                Output::Restart => {
+                    self.note(format_args!("server {index} begins anew"));
+                    let records = self.hosts[index].log.len();
+                    self.restart(index)?;
+                    let is_truncated = self.hosts[index].log.len() < records;
+                    let point = if is_truncated {
+                        CoveragePoint::LogTruncated
+                    } else {
+                        CoveragePoint::Deposed
+                    };
+                    self.stats.cover(point);
+                    return Ok(false);
+                }
+                Output::FetchSnapshot(from) => {
+                    self.install_snapshot(index, from)?;
+                    return Ok(false);
+                }
+                Output::RollBack | Output::CommitsDiscarded { .. } => {
+                    return Err(violation("several page servers have all bytes"));
+                }
+                Output::CheckpointStarted { .. }
+                | Output::SendStatus { .. }
+                | Output::Shutdown { .. } => {}
+            }
+        }
+    }
+
+    /// The process goes on with another core, and keeps its connections to the other servers.
+    fn restart(&mut self, index: usize) -> Result<(), Violation> {
+        self.disconnect_clients(index);
+        let host = &mut self.hosts[index];
+        host.core = None;
+        // Its lock goes with it.
+        host.machine.kill();
+        host.tick_at = None;
+        self.start_server(index)?;
+        for other in 0..self.hosts.len() {
+            let link = self.links.get(&super::pair(index, other));
+            if other != index && link.is_some_and(|link| link.is_open) {
+                let event = self.connected_event(other);
+                self.on_replication_event(index, event)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes a copy of the leader's heap in the place of a damaged one, if there is a leader.
+    fn repair(&mut self, index: usize) -> bool {
+        let leader = self.hosts.iter().position(Host::is_open);
+        if let Some(leader) = leader {
+            self.copy_files(index, leader);
+            self.hosts[index].is_damaged = false;
+        }
+        leader.is_some()
+    }
+
+    /// A server that is too far behind is given the files of another one.
+    fn install_snapshot(&mut self, index: usize, from: ServerId) -> Result<(), Violation> {
+        self.note(format_args!("server {index} takes a copy of {from}"));
+        self.stats.cover(CoveragePoint::SnapshotTransferred);
+        let from = self.hosts.iter().position(|host| host.id() == from);
+        let from = from.ok_or_else(|| violation("nobody has this number"))?;
+        self.hosts[index].core = None;
+        self.hosts[index].machine.kill();
+        self.copy_files(index, from);
+        self.restart(index)
+    }
+
+    fn copy_files(&mut self, index: usize, from: usize) {
+        let is_own = |name: &String| ["ballot", "lock"].contains(&name.as_str());
+        let source = self.hosts[from].machine.clone();
+        let log = self.hosts[from].log.clone();
+        let host = &mut self.hosts[index];
+        let old = host.machine.names();
+        old.iter()
+            .filter(|name| !is_own(name))
+            .for_each(|name| host.machine.remove(name));
+        for name in source.names().iter().filter(|name| !is_own(name)) {
+            host.machine
+                .put(name, source.bytes(name).unwrap_or_default());
+        }
+        (host.log, host.checked_records) = (log, 0);
+    }
+
+    fn on_append(&mut self, index: usize, record: &Record) -> Result<(), Violation> {
+        let is_leader = self.hosts[index].core.as_ref().is_some_and(Core::is_leader);
+        if is_leader {
+            let writer = *self.term_writers.entry(record.stamp.term).or_insert(index);
+            demand!(
+                writer == index,
+                "servers {writer} and {index} both write in {}",
+                record.stamp.term
+            );
+            self.stats.commits += u64::from(matches!(record.body, Body::Commit { .. }));
+        }
+        self.hosts[index].log.push(digest(record));
+        if is_leader && record.body == Body::Generation {
+            self.stats.cover(CoveragePoint::GenerationRaised);
+            demand!(
+                self.data_loss_allowed,
+                "generation {} begins, though no majority has lost power",
+                record.stamp.generation
+            );
+            if record.stamp.term < self.generation_term {
+                return Ok(()); // It was elected long ago, and stopped: nobody follows it.
+            }
+            // What was answered may be gone, and is not looked for.
+            let log = &self.hosts[index].log;
+            let common = self
+                .committed_log
+                .iter()
+                .zip(log)
+                .take_while(|(a, b)| a == b);
+            let common = common.count();
+            self.committed_log.truncate(common);
+            self.generation_term = record.stamp.term;
+            self.hosts
+                .iter_mut()
+                .for_each(|host| host.checked_records = host.checked_records.min(common));
+            self.acknowledged.fill(0);
+            self.clients
+                .iter_mut()
+                .for_each(super::Client::allow_data_loss);
+        }
+        Ok(())
+    }
+
+    /// What a server knows to be on a majority is the same everywhere.
+    fn check_committed_prefix(&mut self, index: usize) -> Result<(), Violation> {
+        let is_recovering = |host: &&Host| {
+            let replica = host.core.as_ref().and_then(Core::replica);
+            host.boots > 1 && replica.is_none_or(|replica| replica.is_recovering())
+        };
+        let recovering = self.hosts.iter().filter(is_recovering).count();
+        // Those that were away a moment ago may have missed the election.
+        let is_available =
+            |host: &&Host| !is_recovering(host) && host.unavailable_until + REJOIN_GRACE < self.now;
+        // Who is to leave counts until the others have agreed to that.
+        let lacks_quorum = |counts: fn(&&Host) -> bool| {
+            let counting = || self.hosts.iter().filter(counts);
+            2 * counting().filter(is_available).count() < counting().count()
+        };
+        self.data_loss_allowed |=
+            recovering > 0 && (lacks_quorum(|_| true) || lacks_quorum(|host| !host.is_removed));
+        let host = &mut self.hosts[index];
+        let Some(replica) = host.core.as_ref().and_then(Core::replica) else {
+            return Ok(());
+        };
+        if replica.last_position().term < self.generation_term {
+            return Ok(()); // It does not know yet that what it has was given up.
+        }
+        let committed = replica.committed() as usize;
+        while host.checked_records < committed {
+            let at = host.checked_records;
+            match self.committed_log.get(at) {
+                None => self.committed_log.push(host.log[at]),
+                Some(known) => demand!(
+                    *known == host.log[at],
+                    "server {index} has another record {} than a majority had",
+                    at + 1
+                ),
+            }
+            host.checked_records += 1;
+        }
+        Ok(())
+    }
+}

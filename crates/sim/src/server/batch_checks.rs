@@ -1,0 +1,55 @@
+//! What a batch tells of, judged before it leaves.
+
+use plurix_wire::message::{StreamItem, ToStation};
+
+use super::ORACLE;
+use crate::oracle::{Violation, demand};
+use crate::stats::CoveragePoint;
+use crate::world::World;
+
+impl World {
+    /// Checks that nothing of a batch tells of a commit that is not logged as promised.
+    pub(super) fn check_batch(&mut self, message: &ToStation) -> Result<(), Violation> {
+        let ToStation::Batch(batch) = message else {
+            return Ok(());
+        };
+        if !batch.last {
+            self.stats.cover(CoveragePoint::BatchSplit);
+        }
+        for item in &batch.items {
+            match item {
+                StreamItem::CacheLines(_) => self.stats.cover(CoveragePoint::BacklogCollapsed),
+                StreamItem::Page(page) if !page.deltas.is_empty() => {
+                    self.stats.cover(CoveragePoint::OldPageServed);
+                }
+                _ => {}
+            }
+        }
+        let mode = self.plan.leader.durability;
+        let (durability, model) = (&self.oracles.durability, &self.oracles.model);
+        durability.check_visible(model, mode, batch.through)?;
+        durability.check_reported_durable(batch.durable)?;
+        for item in &batch.items {
+            let commit = match item {
+                StreamItem::Committed { number, .. } => *number,
+                StreamItem::Delta(delta) => delta.number,
+                StreamItem::Page(page) => page.base.max(page.held_from),
+                StreamItem::CacheLines(lines) => lines.number,
+                StreamItem::Rejected { .. }
+                | StreamItem::Invalidated(_)
+                | StreamItem::Recall(_)
+                | StreamItem::WriteBackAck
+                | StreamItem::Joined(_)
+                | StreamItem::Left(_)
+                | StreamItem::Latest
+                | StreamItem::Token => continue,
+            };
+            demand!(
+                commit <= batch.through,
+                "an item tells of {commit} in a batch through {}",
+                batch.through
+            );
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,289 @@
+//! Stations that keep a log: when the team begins again, the workers of those that live stay where they are, and their history is
+//! played. The oracles of the new team judge that as they judge all that workers do, and the end must be the same.
+//!
+//! ```text
+//!   a worker's turn ──► step_log: history, or its wish ──► oracles
+//!                          │ nothing is left, and its memory is open
+//!                          ▼
+//!                       the script's next step ──with others──► wish
+//! ```
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use plurix_protocol::Span;
+use plurix_protocol::team::message_log::{self, Event, EventResult, MessageLog};
+use plurix_wire::{PAGE_BYTES, PageNumber};
+
+use super::oracle::determinants::{Determinants, check_no_divergence};
+use super::oracle::replay::{self, Stores};
+use super::script::{Address, Step};
+use super::{Epoch, add_regions};
+use crate::oracle::Violation;
+use crate::plan::TeamPlan;
+use crate::random::{Random, RandomStream};
+use crate::stats::CoveragePoint;
+use crate::world::World;
+
+/// Of so many of a hundred stations that live, workers begin anew all the same, as where they spread.
+const ROLLBACK_PERCENT: u64 = 15;
+
+/// What is known of logs, however often the team begins.
+pub(super) struct MessageLogs {
+    /// Bytes that each may have: some runs exceed that.
+    max_bytes: u64,
+    /// Stations whose workers are suspended,
+    suspended: BTreeSet<usize>,
+    /// and those whose process is gone, and its log with it.
+    lost: BTreeSet<usize>,
+    chance: Random,
+    oracle: Determinants,
+    pub(super) stores: Stores,
+}
+
+impl MessageLogs {
+    pub(super) fn new(seed: u64) -> Self {
+        let mut chance = Random::new(seed, RandomStream::Team(13));
+        Self {
+            max_bytes: chance.pick(&[3_000, 10_000, 1 << 20, 1 << 20]),
+            suspended: BTreeSet::new(),
+            lost: BTreeSet::new(),
+            chance,
+            oracle: Determinants::default(),
+            stores: Stores::default(),
+        }
+    }
+
+    pub(super) fn forget(&mut self, station: usize) {
+        self.lost.insert(station);
+    }
+}
+
+/// Whether another phase begins behind an interval. A team without recovery lines has one for each.
+fn ends_phase(plan: &TeamPlan, interval: usize) -> bool {
+    let ends = plan.checkpoints.phase_ends.get(interval).copied();
+    ends.unwrap_or(interval < plan.intervals)
+}
+
+/// The phase that an interval is of.
+pub(super) fn phase_of(plan: &TeamPlan, interval: usize) -> u64 {
+    (0..interval).filter(|it| ends_phase(plan, *it)).count() as u64
+}
+
+fn local_workers(plan: &TeamPlan, station: usize) -> Range<usize> {
+    let first_of = |station| plan.worker_stations.partition_point(|at| *at < station);
+    first_of(station)..first_of(station + 1)
+}
+
+/// What others notice of a step, beside stores.
+fn event(step: Step) -> Option<Event> {
+    Some(match step {
+        Step::Acquire(lock) => Event::Lock(lock),
+        Step::Release(lock) => Event::Unlock(lock),
+        Step::SetFlag(flag) => Event::SetFlag(flag, 1),
+        Step::WaitFlag(flag, _) => Event::WaitFlag(flag, 1),
+        Step::FetchAdd(counter, value) => Event::Add(counter, value),
+        _ => return None,
+    })
+}
+
+fn address_of(offset: u64) -> Address {
+    Address {
+        page: PageNumber((offset / PAGE_BYTES as u64) as u32),
+        offset: (offset % PAGE_BYTES as u64) as u16,
+    }
+}
+
+impl World {
+    /// The team has ended: workers stay where they can.
+    pub(super) fn suspend_workers(&mut self) {
+        let (epoch, logs) = (&mut self.team.epoch, &mut self.team.message_logs);
+        logs.suspended.clear();
+        for (index, station) in epoch.stations.iter_mut().enumerate() {
+            let may_suspend = epoch.is_logged && !logs.chance.chance(ROLLBACK_PERCENT);
+            if may_suspend
+                && station
+                    .peer
+                    .suspend(|it| epoch.workers[it].borrowed.clone())
+            {
+                logs.suspended.insert(index);
+            }
+        }
+    }
+
+    /// A team begins, and takes over what stations have kept of the one `before`. Returns `false` if some workers cannot stay after
+    /// all.
+    pub(super) fn resume_logs(&mut self, mut previous: Epoch) -> bool {
+        let (plan, epoch, logs) = (
+            &self.plan.team,
+            &mut self.team.epoch,
+            &mut self.team.message_logs,
+        );
+        let lost = std::mem::take(&mut logs.lost);
+        logs.suspended.retain(|station| !lost.contains(station));
+        for (index, station) in epoch.stations.iter_mut().enumerate() {
+            let old = previous.stations.get_mut(index);
+            match old.filter(|_| !lost.contains(&index)) {
+                Some(old) if logs.suspended.contains(&index) => {
+                    std::mem::swap(&mut station.peer, &mut old.peer);
+                    std::mem::swap(&mut station.memory, &mut old.memory);
+                    station.peer.reset_for_replay();
+                    add_regions(&mut station.peer, plan, &epoch.start);
+                    for worker in local_workers(plan, index) {
+                        epoch.workers[worker].restore_position(&mut previous.workers[worker]);
+                    }
+                    self.stats.cover(CoveragePoint::WorkersNotRolledBack);
+                }
+                old => {
+                    let log = old.and_then(|old| old.peer.take_message_log());
+                    station
+                        .peer
+                        .enable_message_log(log.unwrap_or(MessageLog::new(logs.max_bytes)));
+                }
+            }
+        }
+        epoch.is_logged = true;
+        logs.oracle.begin();
+        let checkpoint_phase = phase_of(plan, epoch.start.phase);
+        let peers = epoch.stations.iter_mut().map(|station| &mut station.peer);
+        let determinant_logs: Vec<_> = peers
+            .map(|it| it.determinant_log(checkpoint_phase, logs.max_bytes / 2))
+            .collect();
+        let determinant_logs: Option<Vec<_>> = determinant_logs.into_iter().collect();
+        let mut can_resume = true;
+        for (index, station) in epoch.stations.iter_mut().enumerate() {
+            can_resume &= station.peer.resume(
+                checkpoint_phase,
+                local_workers(plan, index),
+                determinant_logs.clone(),
+            );
+        }
+        can_resume
+    }
+
+    /// Has the log do what a worker has done, or wishes. Returns whether nothing is left of that, so that it goes on with its script.
+    pub(super) fn advance_message_log(&mut self, index: usize) -> Result<bool, Violation> {
+        let station = self.team.epoch.workers[index].station;
+        let peer = self.peer(station);
+        let (was_suspended, is_replay) = (peer.is_suspended(), peer.is_replaying(index));
+        let action = check_no_divergence(peer.advance(index))?;
+        let is_suspended = peer.is_suspended();
+        let peer = &self.team.epoch.stations[station].peer;
+        let any_replaying =
+            local_workers(&self.plan.team, station).any(|worker| peer.is_replaying(worker));
+        if any_replaying && self.team.message_logs.suspended.contains(&station) {
+            replay::check_hidden(peer.view(), self.plan.team.pages())?;
+        }
+        if was_suspended && !is_suspended {
+            self.note(format_args!("the workers of station {station} go on"));
+            self.wake_workers(station);
+        }
+        match action {
+            message_log::ReplayAction::Idle if !is_suspended => {
+                let result = self.peer(station).take_result(index);
+                self.team.epoch.workers[index].apply_event_result(result);
+                return Ok(true);
+            }
+            message_log::ReplayAction::Idle | message_log::ReplayAction::Blocked => {
+                self.block_worker(index)?
+            }
+            message_log::ReplayAction::ArriveAtBarrier { .. } => self.arrive_at_barrier(index)?,
+            message_log::ReplayAction::Completed(event, result) => {
+                let how = if is_replay { "once more" } else { "now" };
+                self.note(format_args!(
+                    "station {station} worker {index}, {how}: {event:?}"
+                ));
+                self.check_logged_event(index, (&event, &result), is_replay)?;
+                self.wake_workers(station);
+                self.wake_worker(index);
+                self.flush_peer(station)?;
+            }
+        }
+        Ok(false)
+    }
+
+    /// A worker is about to take a step, or to come to the barrier if there is none. Returns whether the log does that first.
+    pub(super) fn submit_to_message_log(&mut self, index: usize, step: Option<Step>) -> bool {
+        let epoch = &mut self.team.epoch;
+        let worker = &mut epoch.workers[index];
+        let event = match step {
+            None => Event::Barrier {
+                contribution: Default::default(),
+                ends_phase: ends_phase(&self.plan.team, worker.interval),
+            },
+            Some(Step::Store(address, _) | Step::Add(address, _) | Step::Borrow(address)) => {
+                let offset = address.page.offset() + u64::from(address.offset);
+                worker.borrowed.add(offset..offset + 1);
+                return false;
+            }
+            Some(step) if step.is_racy() && !worker.is_racing => {
+                worker.is_racing = true;
+                Event::Race
+            }
+            Some(step) => match event(step) {
+                Some(event) => {
+                    *self.stats.scripts.entry(step.name()).or_default() += 1;
+                    event
+                }
+                None => return false,
+            },
+        };
+        epoch.stations[worker.station]
+            .peer
+            .submit(index, event, &mut worker.borrowed);
+        let span = Span(self.team.timing.within(self.plan.team.think_ns.clone()));
+        self.schedule_step(index, span);
+        true
+    }
+
+    /// Tells the oracles what has happened.
+    fn check_logged_event(
+        &mut self,
+        index: usize,
+        completed: (&Event, &EventResult),
+        is_replay: bool,
+    ) -> Result<(), Violation> {
+        let worker_interval = (index, self.team.epoch.workers[index].interval);
+        match completed {
+            (Event::Store(offset, bytes), _) => {
+                for (at, byte) in (*offset..).zip(bytes) {
+                    let values = &mut self.team.epoch.oracles.values;
+                    self.team.message_logs.stores.check_replayed(
+                        worker_interval,
+                        (address_of(at), *byte),
+                        values,
+                    )?;
+                    values.stored(address_of(at), *byte);
+                }
+                self.stats.cover(CoveragePoint::WriteReplayed);
+            }
+            (&Event::Lock(lock), _) => {
+                self.record_acquire(index, lock)?;
+                self.team
+                    .message_logs
+                    .oracle
+                    .acquired(worker_interval, lock, is_replay)?;
+                if is_replay {
+                    self.stats.cover(CoveragePoint::LockOrderReplayed);
+                }
+            }
+            (&Event::Unlock(lock), _) => self.record_release(index, lock),
+            (&Event::SetFlag(flag, _), _) => self.record_flag_set(index, flag),
+            (&Event::WaitFlag(flag, _), _) => self.record_flag_seen(index, flag),
+            (&Event::Add(counter, value), &EventResult::PreviousValue(previous_value)) => {
+                self.team
+                    .epoch
+                    .oracles
+                    .counters
+                    .added(counter, previous_value, value);
+                self.team.message_logs.oracle.counted(
+                    worker_interval,
+                    previous_value,
+                    is_replay,
+                )?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,302 @@
+//! What the stations of a team say to each other, and who goes on when something was heard.
+
+use plurix_memory::View;
+use plurix_protocol::team::{Command, Error, Peer};
+use plurix_protocol::{Span, Time};
+use plurix_wire::message::peer::{FromCoordinator, SequentialMessage, ToPeer, WeakMessage};
+use plurix_wire::{Rank, frame};
+
+use super::oracle::coherence;
+use super::oracle::rejections::{ORACLE, expect_accepted};
+use super::worker::State;
+use crate::event_queue::Timer;
+use crate::network::Side;
+use crate::oracle::{Violation, demand};
+use crate::stats::CoveragePoint;
+use crate::trace::Lane;
+use crate::world::World;
+
+/// Until a worker that was woken looks again, in nanoseconds.
+const WAKE_NS: std::ops::Range<u64> = 100..3_000;
+
+impl World {
+    pub(super) fn schedule_step(&mut self, worker: usize, span: Span) {
+        let station = Lane::Station(self.team.epoch.workers[worker].station);
+        let step = Timer::Step(self.team.epoch.number, worker);
+        self.schedule_timer(self.now + span, station, step);
+    }
+
+    pub(super) fn wake_worker(&mut self, worker: usize) {
+        let span = Span(self.team.timing.within(WAKE_NS));
+        self.schedule_step(worker, span);
+    }
+
+    /// Whoever waits at a station looks again.
+    pub(crate) fn wake_workers(&mut self, station: usize) {
+        for worker in 0..self.team.epoch.workers.len() {
+            let it = &mut self.team.epoch.workers[worker];
+            if it.station == station && it.state == State::Blocked {
+                it.state = State::Runnable;
+                self.wake_worker(worker);
+            }
+        }
+    }
+
+    /// A station of the team, which knows how late it is.
+    pub(super) fn peer(&mut self, station: usize) -> &mut Peer<View> {
+        let peer = &mut self.team.epoch.stations[station].peer;
+        peer.tick(self.now)
+            .expect("a station may say to itself what it says");
+        peer
+    }
+
+    /// What a station had put off is due.
+    pub(crate) fn on_peer_timeout(&mut self, epoch: u64, station: usize) -> Result<(), Violation> {
+        if epoch != self.team.epoch.number
+            || self.is_team_restarting()
+            || self.has_left_team(station)
+        {
+            return Ok(());
+        }
+        self.stats.cover(CoveragePoint::RequestDeferred);
+        self.team.epoch.stations[station].next_timeout = None;
+        self.peer(station);
+        if self.plan.team.share_host_memory {
+            self.wake_workers(station);
+        }
+        self.flush_peer(station)
+    }
+
+    /// Has a station look again in time at what others want of it.
+    fn schedule_peer_timeout(&mut self, station: usize) {
+        let local = &mut self.team.epoch.stations[station];
+        let due = local.peer.next_timeout();
+        if due < Time(u64::MAX) && local.next_timeout.is_none_or(|before| due < before) {
+            local.next_timeout = Some(due);
+            let timeout = Timer::ServeDeferred(self.team.epoch.number);
+            self.schedule_timer(due.max(self.now), Lane::Station(station), timeout);
+        }
+    }
+
+    /// Sends what a station wants to say, and sees whether its barrier has opened.
+    pub(super) fn flush_peer(&mut self, station: usize) -> Result<(), Violation> {
+        while let Some(command) = self.team.epoch.stations[station].peer.poll() {
+            match command {
+                Command::Send(to, message) => {
+                    self.send_peer_message(station, usize::from(to.0), &message)
+                }
+                Command::OpenBarrier => {
+                    let opened = self.team.epoch.stations[station].peer.open_barrier();
+                    expect_accepted(opened, format_args!("station {station} stays at a barrier"))?;
+                }
+                Command::Load(range) => self.load_from_checkpoint(station, range),
+                Command::Checkpoint {
+                    barrier,
+                    sync_state,
+                    ..
+                } => self.begin_team_checkpoint(station, barrier, sync_state),
+            }
+        }
+        self.schedule_peer_timeout(station);
+        let epoch = &mut self.team.epoch;
+        let local = &mut epoch.stations[station];
+        let failure = local.peer.view_mut().take_failure();
+        if let Some(failure) = failure {
+            return Err(Violation::new(
+                "memory",
+                format_args!("the view failed: {failure:?}"),
+            ));
+        }
+        if local.checkpointing.blocked_interval.is_some() {
+            return Ok(());
+        }
+        let interval = epoch.start.phase + local.peer.interval().0 as usize;
+        let mut local = epoch
+            .workers
+            .iter()
+            .filter(|worker| worker.station == station);
+        match local.next() {
+            Some(worker) if worker.interval < interval && worker.state != State::Done => {
+                self.open_barrier(station, interval - 1)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn send_peer_message(&mut self, from: usize, to: usize, message: &ToPeer) {
+        match message {
+            ToPeer::FromCoordinator(message) => match message {
+                FromCoordinator::Release(release) if !release.weak.migrations.is_empty() => {
+                    self.stats.cover(CoveragePoint::HomeMigrated);
+                }
+                FromCoordinator::Revoke(_) => self.stats.cover(CoveragePoint::LockRevoked),
+                FromCoordinator::Grant { locks, .. } if locks.len() > 1 => {
+                    self.stats.cover(CoveragePoint::HoldWindowEnded);
+                }
+                FromCoordinator::Grant { write_notices, .. } if !write_notices.is_empty() => {
+                    self.stats.cover(CoveragePoint::GrantWithWriteNotices);
+                }
+                _ => {}
+            },
+            ToPeer::Weak(WeakMessage::Diffs(_)) => self.stats.cover(CoveragePoint::DiffsSent),
+            ToPeer::Weak(WeakMessage::Fetch { subscription, .. }) if subscription.pushes > 0 => {
+                self.stats.cover(CoveragePoint::PageSubscribed);
+            }
+            ToPeer::Sequential(message) => match message {
+                SequentialMessage::Request(request) if usize::from(request.requester.0) != from => {
+                    self.stats.cover(CoveragePoint::RequestForwarded);
+                }
+                SequentialMessage::Grant(_) => self.stats.cover(CoveragePoint::OwnerChanged),
+                SequentialMessage::Invalidate { .. } => {
+                    self.stats.cover(CoveragePoint::CopyInvalidated)
+                }
+                _ => {}
+            },
+            _ => {}
+        }
+        self.send_with_datagrams([from, to], message);
+    }
+
+    pub(super) fn send_to_peer(&mut self, [from, to]: [usize; 2], message: &ToPeer) {
+        let pair = [from.min(to), from.max(to)];
+        let side = if to < from {
+            Side::Server
+        } else {
+            Side::Client
+        };
+        self.send(self.team.epoch.connections[&pair], side, message);
+    }
+
+    /// A message reaches a station of the team.
+    pub(crate) fn on_peer_frame(
+        &mut self,
+        from: usize,
+        to: usize,
+        bytes: &[u8],
+    ) -> Result<(), Violation> {
+        self.team.last_active = self.now;
+        let message: ToPeer = expect_accepted(
+            frame::decode(bytes),
+            format_args!("station {to} cannot read {from}"),
+        )?;
+        self.record_peer_traffic(from, to);
+        if self.has_left_team(to) {
+            return Ok(());
+        }
+        let messages = self.reassemble([from, to], message)?;
+        let mut messages = messages.into_iter();
+        messages.try_for_each(|message| self.handle_peer_message(from, to, message))
+    }
+
+    fn handle_peer_message(
+        &mut self,
+        from: usize,
+        to: usize,
+        message: ToPeer,
+    ) -> Result<(), Violation> {
+        let station = &mut self.team.epoch.stations[to];
+        match message {
+            _ if message.interval() <= Some(station.peer.interval()) => {}
+            ToPeer::Weak(WeakMessage::Fetch { .. }) => {
+                self.stats.cover(CoveragePoint::FetchBeforeRelease)
+            }
+            ToPeer::Weak(WeakMessage::Pages { .. }) => {
+                self.stats.cover(CoveragePoint::PushBeforeRelease)
+            }
+            _ => {}
+        }
+        if station.knows_abort {
+            return Ok(());
+        }
+        let result = self.peer(to).handle(Rank(from as u16), message);
+        if let (Err(Error::Aborted(aborter)), Some(expected)) =
+            (&result, self.team.epoch.aborted_by)
+        {
+            let is_right = usize::from(aborter.0) == expected;
+            demand!(is_right, "station {to} thinks that {aborter} gave up");
+            self.on_abort_received(to);
+            return Ok(());
+        }
+        expect_accepted(
+            result,
+            format_args!("station {to} refuses what {from} says"),
+        )?;
+        self.flush_peer(to)?;
+        self.wake_workers(to);
+        self.check_coherence()
+    }
+
+    pub(super) fn on_abort_received(&mut self, station: usize) {
+        let stations = &mut self.team.epoch.stations;
+        stations[station].knows_abort = true;
+        if stations.iter().all(|station| station.knows_abort) {
+            self.fail_team();
+        }
+    }
+
+    fn open_barrier(&mut self, station: usize, interval: usize) -> Result<(), Violation> {
+        self.note(format_args!(
+            "station {station} leaves the barrier of interval {interval}"
+        ));
+        let gathered = self.team.epoch.stations[station]
+            .peer
+            .contributions()
+            .clone();
+        let contributions = &self.team.scripts.contributions[interval];
+        let barriers = &self.team.epoch.oracles.barriers;
+        barriers.left(station, interval, contributions, &gathered)?;
+        if self.blocks_on_checkpoint(station, self.is_last(interval)) {
+            self.team.epoch.stations[station]
+                .checkpointing
+                .blocked_interval = Some(interval);
+            return Ok(());
+        }
+        self.leave_barrier(station, interval)
+    }
+
+    fn is_last(&self, interval: usize) -> bool {
+        interval + 1 == self.team.scripts.contributions.len()
+    }
+
+    /// Workers of a station go on behind a barrier.
+    pub(super) fn leave_barrier(
+        &mut self,
+        station: usize,
+        interval: usize,
+    ) -> Result<(), Violation> {
+        let is_last = self.is_last(interval);
+        for worker in 0..self.team.epoch.workers.len() {
+            if self.team.epoch.workers[worker].station != station {
+                continue;
+            }
+            let is_logged = self.team.epoch.is_logged;
+            let it = &mut self.team.epoch.workers[worker];
+            if is_last {
+                it.state = State::Done;
+            } else {
+                it.next_interval(is_logged);
+                match self.plan.team.silent.as_ref().map(|it| it.phase) {
+                    Some(phase @ Span(1..)) => {
+                        let span = self.team.timing.around(phase);
+                        self.schedule_step(worker, span);
+                    }
+                    _ => self.wake_worker(worker),
+                }
+            }
+        }
+        if is_last {
+            self.team.epoch.stations[station].peer.leave();
+            return self.flush_peer(station);
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_coherence(&self) -> Result<(), Violation> {
+        if self.plan.team.share_host_memory {
+            // There are none.
+            return Ok(());
+        }
+        let peers = self.team.epoch.stations.iter().map(|station| &station.peer);
+        coherence::check(&self.plan.team.regions, &peers.collect::<Vec<_>>())
+    }
+}

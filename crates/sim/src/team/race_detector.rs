@@ -1,0 +1,236 @@
+//! Finds data races: two workers touch a byte, one of them stores to it, and neither a barrier nor the
+//! hand-over of a lock orders the two. What such a program loads is anything, so that nothing else that
+//! is found in it counts.
+//!
+//! ```text
+//!   worker's clock --release--> lock's clock --acquire--> next worker's clock
+//!          |                                                     |
+//!       store b at 5                              load b: is 5 in my clock? else they race
+//! ```
+//!
+//! Source: vector clocks (Mattern 1989; Fidge 1988), and an entry for each worker and byte as in Djit+
+//! (Pozniansky and Schuster, "Efficient on-the-fly data race detection in multithreaded C++ programs",
+//! PPoPP 2003). It knows the order in which locks went round in this run: two accesses that they
+//! ordered by chance are not reported.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use plurix_wire::SyncId;
+
+use super::script::Address;
+
+/// One access of two that race.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Access {
+    pub(super) worker: usize,
+    pub(super) interval: usize,
+    pub(super) is_store: bool,
+}
+
+/// Two accesses that nothing orders.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Race {
+    pub(super) address: Address,
+    /// The region, counted from 0, and the byte's place in it.
+    pub(super) region: usize,
+    pub(super) offset: u64,
+    pub(super) one: Access,
+    pub(super) other: Access,
+}
+
+impl fmt::Display for Access {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let verb = if self.is_store { "stores" } else { "loads" };
+        write!(
+            f,
+            "worker {} {verb} in interval {}",
+            self.worker, self.interval
+        )
+    }
+}
+
+impl fmt::Display for Race {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            address,
+            region,
+            offset,
+            one,
+            other,
+        } = self;
+        write!(
+            f,
+            "byte {offset} of region {region} ({address}): {one}, {other}, and no barrier or lock is \
+             between them"
+        )
+    }
+}
+
+/// A clock for each worker.
+type VectorClock = Vec<u64>;
+
+/// When a worker last loaded and stored a byte, by its own clock, and in which interval.
+#[derive(Debug, Clone, Copy, Default)]
+struct LastAccess {
+    load: Option<(u64, usize)>,
+    store: Option<(u64, usize)>,
+}
+
+/// Watches all accesses of a run.
+#[derive(Debug)]
+pub(super) struct RaceDetector {
+    workers: Vec<VectorClock>,
+    locks: BTreeMap<SyncId, VectorClock>,
+    bytes: BTreeMap<Address, Vec<LastAccess>>,
+}
+
+impl RaceDetector {
+    pub(super) fn new(workers: usize) -> Self {
+        let clocks = |worker| {
+            let mut clocks = vec![0; workers];
+            clocks[worker] = 1;
+            clocks
+        };
+        Self {
+            workers: (0..workers).map(clocks).collect(),
+            locks: BTreeMap::new(),
+            bytes: BTreeMap::new(),
+        }
+    }
+
+    /// A worker has a lock, or sees a flag: what was done before its release was done before now.
+    pub(super) fn acquire(&mut self, worker: usize, lock: SyncId) {
+        if let Some(clocks) = self.locks.get(&lock) {
+            join(&mut self.workers[worker], clocks);
+        }
+    }
+
+    pub(super) fn release(&mut self, worker: usize, lock: SyncId) {
+        self.locks.insert(lock, self.workers[worker].clone());
+        self.workers[worker][worker] += 1;
+    }
+
+    /// All workers have come to a barrier.
+    pub(super) fn barrier(&mut self) {
+        let mut all = vec![0; self.workers.len()];
+        self.workers
+            .iter()
+            .for_each(|clocks| join(&mut all, clocks));
+        for (worker, clocks) in self.workers.iter_mut().enumerate() {
+            clocks.clone_from(&all);
+            clocks[worker] += 1;
+        }
+    }
+
+    /// A worker touches a byte, which is byte `offset` of its region; returns the race that this makes.
+    pub(super) fn access(
+        &mut self,
+        access: Access,
+        address: Address,
+        (region, offset): (usize, u64),
+    ) -> Option<Race> {
+        let known = &self.workers[access.worker];
+        let bytes = self.bytes.entry(address);
+        let all = bytes.or_insert_with(|| vec![LastAccess::default(); known.len()]);
+        let own = Some((known[access.worker], access.interval));
+        let last = &mut all[access.worker];
+        match access.is_store {
+            true => last.store = own,
+            false => last.load = own,
+        }
+        let unordered = |at: Option<(u64, usize)>, worker: usize| {
+            at.filter(|(clock, _)| *clock > known[worker])
+        };
+        let others = all.iter().enumerate();
+        let mut others = others.filter(|(worker, _)| *worker != access.worker);
+        let other = others.find_map(|(worker, last)| {
+            let store = unordered(last.store, worker).map(|(_, interval)| (interval, true));
+            let load = unordered(last.load, worker).map(|(_, interval)| (interval, false));
+            let (interval, is_store) = store.or(load.filter(|_| access.is_store))?;
+            Some(Access {
+                worker,
+                interval,
+                is_store,
+            })
+        })?;
+        Some(Race {
+            address,
+            region,
+            offset,
+            one: other,
+            other: access,
+        })
+    }
+}
+
+fn join(clocks: &mut VectorClock, others: &VectorClock) {
+    for (clock, other) in clocks.iter_mut().zip(others) {
+        *clock = (*clock).max(*other);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use plurix_wire::PageNumber;
+
+    const ADDRESS: Address = Address {
+        page: PageNumber(1),
+        offset: 7,
+    };
+    const LOCK: SyncId = SyncId(0);
+
+    fn touch(detector: &mut RaceDetector, worker: usize, is_store: bool) -> Option<Race> {
+        let access = Access {
+            worker,
+            interval: 3,
+            is_store,
+        };
+        detector.access(access, ADDRESS, (0, 4103))
+    }
+
+    #[test]
+    fn unordered_accesses_race_if_one_is_a_store() {
+        for (one, other) in [(true, true), (true, false), (false, true)] {
+            let mut detector = RaceDetector::new(2);
+            assert_eq!(touch(&mut detector, 0, one), None);
+            let race = touch(&mut detector, 1, other).expect("they race");
+            assert_eq!((race.one.worker, race.other.worker), (0, 1));
+            assert_eq!((race.one.is_store, race.other.is_store), (one, other));
+            assert_eq!((race.region, race.offset, race.one.interval), (0, 4103, 3));
+        }
+        let mut detector = RaceDetector::new(2);
+        assert_eq!(touch(&mut detector, 0, false), None);
+        assert_eq!(touch(&mut detector, 1, false), None);
+    }
+
+    #[test]
+    fn barrier_orders_all_accesses() {
+        let mut detector = RaceDetector::new(3);
+        assert_eq!(touch(&mut detector, 0, true), None);
+        detector.barrier();
+        assert_eq!(touch(&mut detector, 1, true), None);
+        detector.barrier();
+        assert_eq!(touch(&mut detector, 2, false), None);
+        assert_eq!(touch(&mut detector, 0, false), None);
+        assert!(touch(&mut detector, 1, true).is_some());
+    }
+
+    #[test]
+    fn lock_transfer_orders_earlier_accesses() {
+        let mut detector = RaceDetector::new(3);
+        detector.acquire(0, LOCK);
+        assert_eq!(touch(&mut detector, 0, true), None);
+        detector.release(0, LOCK);
+        detector.acquire(1, LOCK);
+        assert_eq!(touch(&mut detector, 1, true), None);
+        detector.release(1, LOCK);
+        // Behind the release, and before the acquire of another lock.
+        detector.acquire(2, SyncId(1));
+        assert!(touch(&mut detector, 2, false).is_some());
+        detector.acquire(2, LOCK);
+        assert_eq!(touch(&mut detector, 2, false), None);
+        assert!(touch(&mut detector, 1, true).is_some());
+    }
+}

@@ -1,0 +1,38 @@
+//! Bugs planted on purpose must be found. `cargo xtask canaries` plants each; here is what else is wanted of them.
+#![cfg(debug_assertions)]
+
+use plurix_sim::{Mutant, Options, run};
+
+const SEEDS: u64 = 300;
+
+/// What the black-box check finds by itself is found without faith in commit numbers.
+#[test]
+#[ignore = "takes minutes"]
+fn black_box_checker_alone_detects_mutants() {
+    for mutant in [
+        Mutant::SkipReadValidation,
+        Mutant::AcceptRejected,
+        Mutant::InstallPastSnapshot,
+        Mutant::LoseMerge,
+        Mutant::ForgetHolder,
+        Mutant::ServeNewer,
+    ] {
+        let options = Options {
+            mutant: Some(mutant),
+            black_box_only: true,
+            ..Options::default()
+        };
+        let found = (1..=SEEDS).any(|seed| {
+            let failure = run(seed, &options).failure;
+            failure.is_some_and(|failure| failure.oracle == "black box")
+        });
+        assert!(found, "{mutant:?} was not found in {SEEDS} seeds");
+    }
+}
+
+#[test]
+fn seeds_pass_without_a_mutant() {
+    for seed in 1..20 {
+        assert_eq!(run(seed, &Options::default()).failure, None, "seed {seed}");
+    }
+}

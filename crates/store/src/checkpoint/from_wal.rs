@@ -1,0 +1,219 @@
+//! Folds the log between two cuts into pages, so that a checkpoint needs none from the leader.
+//!
+//! The log is read in pieces, and what it writes is kept by page. Then the pages come one after the
+//! other: each is loaded, brought up to date and written, and none of them stays in memory.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, RwLock};
+
+use bytes::Bytes;
+use plurix_wire::redo::{RedoBuffer, RedoChain};
+use plurix_wire::team_checkpoint_pages::StagedTeamCheckpoint;
+use plurix_wire::wal_record::{self, Body, Decoded, RECORD_BYTES_MAX};
+use plurix_wire::{PAGE_BYTES, PageBytes, PageNumber, WriteSet};
+use rustc_hash::FxHashMap;
+
+use crate::checkpoint_file::locations::Locations;
+use crate::checkpoint_file::reader::read_page;
+use crate::checkpoint_file::writer::CheckpointFileWriter;
+use crate::disk::{Directory, Files};
+use crate::error::CheckpointError;
+use crate::fields::array;
+use crate::manifest::LogPosition;
+use crate::segment::{self, SEGMENT_HEADER_BYTES};
+
+/// Bytes of the log that are read together.
+const CHUNK_BYTES: u64 = 1 << 20;
+/// As many if one record is longer.
+const LONG_CHUNK_BYTES: u64 = CHUNK_BYTES + RECORD_BYTES_MAX as u64;
+/// Bytes of writes that are kept. Pages for which there is no room stay in memory instead.
+const REDO_BYTES_MAX: usize = 64 << 20;
+
+/// Writes the pages that the log changes between `from` and `to`; returns how many.
+pub(super) fn write_changed_pages(
+    files: &mut dyn Files,
+    writer: &mut CheckpointFileWriter,
+    from: LogPosition,
+    to: LogPosition,
+    locations: &RwLock<Locations>,
+) -> Result<u64, CheckpointError> {
+    let directory = files.directory();
+    let mut pages = PageBuilder {
+        directory: &*directory,
+        locations,
+        redo: RedoBuffer::new(REDO_BYTES_MAX),
+        changed: FxHashMap::default(),
+        staged: StagedTeamCheckpoint::default(),
+    };
+    for index in from.segment..=to.segment {
+        let begin = if index == from.segment {
+            from.offset
+        } else {
+            SEGMENT_HEADER_BYTES as u64
+        };
+        let end = (index == to.segment).then_some(to.offset);
+        pages.apply_segment(index, begin, end)?;
+    }
+    // An image is read in the order of its pages.
+    let changed: BTreeMap<_, _> = std::mem::take(&mut pages.changed).into_iter().collect();
+    for (page, changed) in &changed {
+        let bytes = pages.materialize(*page, changed)?;
+        writer.write_page(files, *page, &bytes)?;
+    }
+    Ok(changed.len() as u64)
+}
+
+/// The pages changed so far, on top of the images.
+struct PageBuilder<'a> {
+    directory: &'a dyn Directory,
+    locations: &'a RwLock<Locations>,
+    redo: RedoBuffer,
+    changed: FxHashMap<PageNumber, ChangedPage>,
+    /// Of a recovery line that is not complete.
+    staged: StagedTeamCheckpoint,
+}
+
+/// A page that was changed.
+#[derive(Default)]
+struct ChangedPage {
+    /// Its bytes, if it was brought up to date before the end.
+    bytes: Option<Arc<PageBytes>>,
+    /// What it needs, beside them or those of the images.
+    chain: RedoChain,
+}
+
+impl PageBuilder<'_> {
+    /// Applies the records of a segment from `begin` on, to `end` or to its seal.
+    fn apply_segment(
+        &mut self,
+        index: u64,
+        begin: u64,
+        end: Option<u64>,
+    ) -> Result<(), CheckpointError> {
+        let name = segment::name(index);
+        let stop = end.unwrap_or(self.directory.length(&name)?);
+        let (mut from, mut read_bytes) = (begin, CHUNK_BYTES);
+        let mut buffer = vec![0; CHUNK_BYTES as usize];
+        loop {
+            buffer.resize(read_bytes.min(stop.saturating_sub(from)) as usize, 0);
+            self.directory.read_at(&name, from, &mut buffer)?;
+            let chunk = Bytes::from(std::mem::take(&mut buffer));
+            let is_last = from + chunk.len() as u64 >= stop;
+            let damaged = |offset: usize, reason: &str| CheckpointError::DamagedLog {
+                file: self.directory.path(&name),
+                offset: from + offset as u64,
+                reason: reason.to_owned(),
+            };
+            let mut offset = 0;
+            let is_long = chunk.len() as u64 > CHUNK_BYTES;
+            while is_last || contains_record(&chunk, offset) || is_long && offset == 0 {
+                let found = wal_record::decode(&chunk, index, offset);
+                match found.map_err(|error| damaged(offset, &error.to_string()))? {
+                    Decoded::Record { record, next, .. } => {
+                        let is_complete = self.apply_record(&record.body)?;
+                        if !is_complete {
+                            return Err(damaged(offset, "pages that it names are missing"));
+                        }
+                        offset = next;
+                    }
+                    // The log is sealed here, or the cut was taken here.
+                    Decoded::End if end.is_none_or(|end| end == from + offset as u64) => {
+                        return Ok(());
+                    }
+                    Decoded::End => return Err(damaged(offset, "a record is missing")),
+                }
+            }
+            read_bytes = if offset > 0 {
+                CHUNK_BYTES
+            } else {
+                LONG_CHUNK_BYTES
+            };
+            from += offset as u64;
+            buffer = Vec::from(chunk);
+        }
+    }
+
+    /// Applies a record; returns whether all that it needs was there.
+    fn apply_record(&mut self, body: &Body) -> Result<bool, CheckpointError> {
+        match body {
+            Body::Commit { writes, .. } => self.apply_writes(writes)?,
+            // Only stations have what it changed.
+            Body::RetainedCommit { .. } => return Ok(false),
+            Body::TeamCheckpointChunk {
+                team,
+                chunk: piece,
+                writes,
+            } => self.staged.add(*team, *piece, writes),
+            Body::TeamCheckpoint {
+                team,
+                chunks: pieces,
+                ..
+            } => {
+                let Some(pages) = self.staged.take(*team, *pieces) else {
+                    return Ok(false);
+                };
+                for (page, bytes) in pages.iter() {
+                    let changed = self.changed.entry(page).or_default();
+                    self.redo.release(&mut changed.chain);
+                    changed.bytes = Some(Arc::new(bytes));
+                }
+            }
+            _ => {}
+        }
+        Ok(true)
+    }
+
+    fn apply_writes(&mut self, writes: &WriteSet) -> Result<(), CheckpointError> {
+        for section in writes.sections() {
+            let page = section.page();
+            let changed = self.changed.entry(page).or_default();
+            if changed.bytes.is_none() && self.redo.push(&mut changed.chain, &section) {
+                continue;
+            }
+            let mut changed = std::mem::take(changed);
+            let mut bytes = self.materialize(page, &changed)?;
+            self.redo.release(&mut changed.chain);
+            section.apply(Arc::make_mut(&mut bytes));
+            changed.bytes = Some(bytes);
+            self.changed.insert(page, changed);
+        }
+        Ok(())
+    }
+
+    /// The bytes of a page with all that was written so far.
+    fn materialize(
+        &self,
+        page: PageNumber,
+        changed: &ChangedPage,
+    ) -> Result<Arc<PageBytes>, CheckpointError> {
+        let mut bytes = match &changed.bytes {
+            Some(bytes) => Arc::clone(bytes),
+            None => self.load(page)?,
+        };
+        if !changed.chain.is_empty() {
+            self.redo.apply(changed.chain, Arc::make_mut(&mut bytes));
+        }
+        Ok(bytes)
+    }
+
+    fn load(&self, page: PageNumber) -> Result<Arc<PageBytes>, CheckpointError> {
+        let locations = self
+            .locations
+            .read()
+            .expect("nothing panics while it is held");
+        let location = locations.get(page);
+        drop(locations);
+        match location {
+            Some((file_id, entry)) => Ok(read_page(self.directory, file_id, &entry)?),
+            None => Ok(Arc::new([0; PAGE_BYTES])),
+        }
+    }
+}
+
+/// Whether all of the record at `offset` is in `piece`.
+fn contains_record(chunk: &[u8], offset: usize) -> bool {
+    offset + wal_record::ALIGN <= chunk.len() && {
+        let length = u32::from_le_bytes(array(chunk, offset)) as usize;
+        offset + length <= chunk.len()
+    }
+}

@@ -1,0 +1,252 @@
+//! The steps of a checkpoint, as the jobs that carry them out in the background.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::channel;
+use std::sync::{Arc, RwLock};
+
+use plurix_wire::mutant::{self, Mutant};
+use plurix_wire::{CheckpointId, ClusterId, Compression};
+
+use super::{CheckpointSpec, CollectedPage, JobState, StageResult, compaction, from_wal};
+use crate::checkpoint_file::format as file_format;
+use crate::checkpoint_file::locations::Locations;
+use crate::checkpoint_file::writer::{CheckpointFileWriter, WrittenFile};
+use crate::disk::{Disk, Files, Job};
+use crate::error::{CheckpointError, FileError};
+use crate::manifest::{Checkpoint, LogPosition, Manifest, Origin};
+use crate::segment;
+
+/// Locations that are changed before somebody else may read some.
+const LOCATIONS_PER_LOCK: usize = 256;
+
+/// Begins the image.
+pub(super) fn create(
+    progress: Arc<JobState>,
+    id: CheckpointId,
+    cluster: ClusterId,
+    compression: Compression,
+) -> Job {
+    guarded_job(progress, move |files, progress| {
+        let writer = CheckpointFileWriter::create(files, id, cluster, compression)?;
+        *progress.writer.lock().expect("no job panicked") = Some(writer);
+        Ok(())
+    })
+}
+
+/// Appends pages to the image.
+pub(super) fn append(progress: Arc<JobState>, pages: Vec<CollectedPage>) -> Job {
+    guarded_job(progress, move |files, progress| {
+        let mut writer = progress.writer.lock().expect("no job panicked");
+        let writer = writer.as_mut().expect("the image was begun");
+        for (page, bytes) in &pages {
+            writer.write_page(files, *page, bytes)?;
+        }
+        let appended = pages.len() as u64;
+        progress.pages.fetch_add(appended, Ordering::Relaxed);
+        Ok(())
+    })
+}
+
+/// What is needed to complete an image.
+pub(super) struct Completion {
+    pub(super) spec: CheckpointSpec,
+    pub(super) state: Vec<u8>,
+    /// As it is before the checkpoint.
+    pub(super) manifest: Manifest,
+    /// The pages come from the log, from here on.
+    pub(super) wal_start: Option<LogPosition>,
+    pub(super) locations: Arc<RwLock<Locations>>,
+}
+
+/// An image that is complete.
+pub(super) struct CompletedFile {
+    written: WrittenFile,
+    changed: u64,
+    compacted: u64,
+    /// It is yet to be brought on disk.
+    unsynced_writer: Option<CheckpointFileWriter>,
+}
+
+/// Completes the image and brings it on disk.
+pub(super) fn complete(completion: Completion, progress: Arc<JobState>) -> Job {
+    guarded_job(progress, move |files, progress| {
+        let Completion {
+            spec,
+            state,
+            manifest,
+            wal_start,
+            locations,
+        } = completion;
+        let writer = progress.writer.lock().expect("no job panicked").take();
+        let mut writer = writer.expect("the image was begun");
+        let changed = match wal_start {
+            Some(from) => {
+                from_wal::write_changed_pages(files, &mut writer, from, spec.position, &locations)?
+            }
+            None => writer.sorted_entries().len() as u64,
+        };
+        let compacted = compaction::compact(files, &mut writer, &manifest, &locations)?;
+        let written = writer.complete(files, spec.stamp, &state)?;
+        let defer_sync = mutant::triggers(Mutant::ManifestBeforeFsync);
+        if !defer_sync {
+            writer.finish(files)?;
+        }
+        progress.set_outcome(Ok(StageResult::FileWritten(CompletedFile {
+            written,
+            changed,
+            compacted,
+            unsynced_writer: defer_sync.then_some(writer),
+        })));
+        Ok(())
+    })
+}
+
+/// What is needed to make a checkpoint exist.
+pub(super) struct Publication {
+    pub(super) spec: CheckpointSpec,
+    pub(super) file: CompletedFile,
+    /// As it is before the checkpoint.
+    pub(super) manifest: Manifest,
+    /// Checkpoints that are kept.
+    pub(super) keep: usize,
+    pub(super) locations: Arc<RwLock<Locations>>,
+}
+
+/// Makes the checkpoint exist.
+pub(super) fn publish(publication: Publication, progress: Arc<JobState>) -> Job {
+    guarded_job(progress, move |files, progress| {
+        let Publication {
+            spec,
+            file,
+            mut manifest,
+            keep,
+            locations,
+        } = publication;
+        let checkpoint = build_checkpoint(files, &spec, &file, &locations);
+        let written = &file.written;
+        manifest.files.push(written.record);
+        manifest.checkpoints.push(checkpoint);
+        manifest.retain_newest(keep);
+        manifest.write(&*files.directory())?;
+        if let Some(writer) = &file.unsynced_writer {
+            writer.finish(files)?;
+        }
+        for entries in written.entries.chunks(LOCATIONS_PER_LOCK) {
+            let mut locations = locations.write().expect("nothing panics while it is held");
+            entries
+                .iter()
+                .for_each(|entry| locations.set(spec.id, entry));
+        }
+        progress.set_outcome(Ok(StageResult::Published(manifest)));
+        Ok(())
+    })
+}
+
+/// A job that does nothing if one before it failed, and says so if it fails itself.
+fn guarded_job(
+    progress: Arc<JobState>,
+    work: impl FnOnce(&mut dyn Files, &JobState) -> Result<(), CheckpointError> + Send + 'static,
+) -> Job {
+    Box::new(move |files| {
+        if progress.has_failed.load(Ordering::Relaxed) {
+            return;
+        }
+        if let Err(error) = work(files, &progress) {
+            files.abort();
+            progress.has_failed.store(true, Ordering::Relaxed);
+            progress.set_outcome(Err(error));
+        }
+    })
+}
+
+/// Has `work` done in the background, and waits for it; gives up what it has begun to write if it fails.
+pub(crate) fn run<T: Send + 'static>(
+    disk: &mut impl Disk,
+    work: impl FnOnce(&mut dyn Files) -> Result<T, FileError> + Send + 'static,
+) -> Result<T, CheckpointError> {
+    let (sender, receiver) = channel();
+    disk.start_job(Box::new(move |files| {
+        let done = work(files);
+        if done.is_err() {
+            files.abort();
+        }
+        sender.send(done).expect("it is waited for");
+    }));
+    disk.drain();
+    Ok(receiver.recv().expect("the job was done")?)
+}
+
+/// The checkpoint whose image is written.
+fn build_checkpoint(
+    files: &dyn Files,
+    spec: &CheckpointSpec,
+    file: &CompletedFile,
+    locations: &RwLock<Locations>,
+) -> Checkpoint {
+    let CheckpointSpec {
+        id,
+        stamp,
+        strategy,
+        snooped_percent,
+        position,
+        started_at,
+    } = *spec;
+    let written = &file.written;
+    let locations = locations.read().expect("nothing panics while it is held");
+    let mut replaced = BTreeMap::<CheckpointId, u64>::new();
+    for (file_id, _) in written
+        .entries
+        .iter()
+        .filter_map(|entry| locations.get(entry.page))
+    {
+        *replaced.entry(file_id).or_default() += 1;
+    }
+    let pages = locations.len() + written.entries.len() as u64 - replaced.values().sum::<u64>();
+    let is_needed =
+        |file_id: &CheckpointId| Some(&locations.live_pages_in(*file_id)) != replaced.get(file_id);
+    let mut file_ids: Vec<_> = locations.file_ids().filter(is_needed).collect();
+    file_ids.push(id);
+    let now = files.directory().now();
+    Checkpoint {
+        id,
+        stamp: stamp,
+        origin: Origin::Taken(strategy),
+        taken_at_ms: now.as_millis() as u64,
+        duration_us: now.saturating_sub(started_at).as_micros() as u64,
+        pages,
+        changed: file.changed,
+        compacted: file.compacted,
+        snooped_percent,
+        bytes: written.record.bytes,
+        files: file_ids,
+        position,
+    }
+}
+
+/// Removes images and segments of the log that `manifest` does not need. What cannot be removed now is
+/// removed after the next checkpoint.
+pub(super) fn remove_garbage(manifest: &Manifest) -> Job {
+    let needed: BTreeSet<_> = manifest.files.iter().map(|file| file.id).collect();
+    let first_needed = manifest.first_needed_segment();
+    Box::new(move |files| {
+        let files = files.directory();
+        let file_ids = files.list(file_format::DIRECTORY).unwrap_or_default();
+        let file_ids = file_ids
+            .iter()
+            .filter_map(|entry| file_format::id_of(entry));
+        for id in file_ids.filter(|id| !needed.contains(id)) {
+            let _ = files.remove(&file_format::name(id));
+        }
+        let segments = files.list(segment::DIRECTORY).unwrap_or_default();
+        let segments = segments.iter().filter_map(|entry| segment::index_of(entry));
+        let mut old: Vec<u64> = segments.filter(|index| *index < first_needed).collect();
+        // Oldest first, so that what is left has no gap.
+        old.sort_unstable();
+        for index in old {
+            if files.remove(&segment::name(index)).is_err() {
+                break;
+            }
+        }
+    })
+}

@@ -1,0 +1,253 @@
+//! The bytes of an image file, whose diagram is in `docs/file-format.md`: a head, blobs of pages, and
+//! a tail with the index, the leader's state and the footer.
+//!
+//! Everything is covered by a checksum: the head and the footer by their own, the index and the state
+//! by those in the footer, and each blob by the one in its index entry. The padding is zero.
+
+use plurix_wire::wal_record::Stamp;
+use plurix_wire::{CheckpointId, ClusterId, PageNumber};
+
+use crate::fields::{Field, layout};
+use crate::preamble;
+pub(crate) use crate::preamble::DecodeError;
+
+/// Version of the format of images and manifests that this program writes.
+pub const CHECKPOINT_FILE_VERSION: u32 = 1;
+/// Where images lie in a store's directory.
+pub(crate) const DIRECTORY: &str = "images";
+/// The head and the unit of a file's length, so that a file can be written past the kernel's cache.
+pub(crate) const BLOCK_BYTES: usize = 4096;
+/// Bytes of an entry of the index.
+pub(crate) const ENTRY_BYTES: usize = 20;
+/// Bytes of the footer, which ends the file.
+pub(crate) const FOOTER_BYTES: usize = 128;
+
+const HEADER_MAGIC: &[u8; 8] = b"PLURIXIM";
+const FOOTER_MAGIC: &[u8; 8] = b"PLURIXIE";
+
+/// The name of image `id`.
+pub(crate) fn name(id: CheckpointId) -> String {
+    format!("{DIRECTORY}/{:010}.image", id.0)
+}
+
+/// The number in the name of an entry of the images' directory, if it is an image.
+pub(crate) fn id_of(entry: &str) -> Option<CheckpointId> {
+    let digits = entry.strip_suffix(".image")?;
+    let id = digits.parse().ok()?;
+    (format!("{id:010}") == digits).then_some(CheckpointId(id))
+}
+
+/// How the bytes of a page are stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Codec {
+    /// Not at all: every byte is zero.
+    Zero,
+    /// As they are.
+    #[default]
+    Raw,
+    /// As an LZ4 block.
+    Lz4,
+    /// As a Zstandard frame.
+    Zstd,
+}
+
+impl Codec {
+    /// Their places are what the files have.
+    const ALL: [Self; 4] = [Self::Zero, Self::Raw, Self::Lz4, Self::Zstd];
+}
+
+impl Field for Codec {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.push(*self as u8);
+    }
+
+    fn take(input: &mut &[u8]) -> Option<Self> {
+        let [index]: [u8; 1] = Field::take(input)?;
+        Self::ALL.get(usize::from(index)).copied()
+    }
+}
+
+/// Where the bytes of a page are in an image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Blob {
+    /// Offset in the file.
+    pub(crate) offset: u64,
+    /// At most that of a page.
+    pub(crate) length: u16,
+    pub(crate) codec: Codec,
+    pub(crate) crc: u32,
+}
+
+layout!(Blob { crc, offset, length, codec [1] });
+
+/// A page of an image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Entry {
+    pub(crate) page: PageNumber,
+    pub(crate) blob: Blob,
+}
+
+layout!(Entry { page, blob });
+
+/// What the first block of an image says.
+struct Header {
+    id: CheckpointId,
+    cluster: ClusterId,
+}
+
+layout!(Header { id [4], cluster });
+
+/// The first block of image `id`.
+pub(crate) fn encode_header(id: CheckpointId, cluster: ClusterId) -> Vec<u8> {
+    preamble::encode(
+        HEADER_MAGIC,
+        CHECKPOINT_FILE_VERSION,
+        &Header { id, cluster },
+        BLOCK_BYTES,
+    )
+}
+
+/// Checks the first block of image `id`.
+pub(crate) fn check_header(
+    bytes: &[u8],
+    id: CheckpointId,
+    cluster: ClusterId,
+) -> Result<(), DecodeError> {
+    let bad_magic = "it does not begin with PLURIXIM";
+    let header: Header = preamble::decode(bytes, HEADER_MAGIC, CHECKPOINT_FILE_VERSION, bad_magic)?;
+    if header.id != id {
+        return Err(DecodeError::Damaged(
+            "it is another image than its name says",
+        ));
+    }
+    if header.cluster != cluster {
+        return Err(DecodeError::Damaged("it is an image of another cluster"));
+    }
+    Ok(())
+}
+
+/// What ends an image, and leads to its parts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Footer {
+    pub(crate) id: CheckpointId,
+    pub(crate) cluster: ClusterId,
+    /// The cut.
+    pub(crate) stamp: Stamp,
+    pub(crate) index_offset: u64,
+    pub(crate) entries: u64,
+    pub(crate) index_crc: u32,
+    pub(crate) state_offset: u64,
+    pub(crate) state_bytes: u64,
+    pub(crate) state_crc: u32,
+}
+
+layout!(Footer {
+    id [4], cluster, stamp, index_offset, entries, state_offset, state_bytes, index_crc, state_crc
+});
+
+impl Footer {
+    pub(crate) fn encode(&self) -> [u8; FOOTER_BYTES] {
+        let out = preamble::encode(FOOTER_MAGIC, CHECKPOINT_FILE_VERSION, self, FOOTER_BYTES);
+        out.try_into().expect("as long as was asked for")
+    }
+
+    /// The footer in `bytes`, which are [`FOOTER_BYTES`], of a file of `file_bytes`.
+    pub(crate) fn decode(bytes: &[u8], file_bytes: u64) -> Result<Self, DecodeError> {
+        let bad_magic = "it does not end with a footer";
+        let footer: Self =
+            preamble::decode(bytes, FOOTER_MAGIC, CHECKPOINT_FILE_VERSION, bad_magic)?;
+        if !footer.fits(file_bytes) || !footer.stamp.has_successor() {
+            return Err(DecodeError::Damaged("its footer contradicts itself"));
+        }
+        Ok(footer)
+    }
+
+    /// Whether the parts lie one behind the other within a file of so many bytes.
+    fn fits(&self, file_bytes: u64) -> bool {
+        let index_bytes = self.entries.checked_mul(ENTRY_BYTES as u64);
+        let index_end = index_bytes.and_then(|bytes| self.index_offset.checked_add(bytes));
+        let state_end = self.state_offset.checked_add(self.state_bytes);
+        let end = file_bytes.checked_sub(FOOTER_BYTES as u64);
+        self.index_offset >= BLOCK_BYTES as u64
+            && index_end == Some(self.state_offset)
+            && state_end.zip(end).is_some_and(|(state, end)| state <= end)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plurix_wire::{CommitNumber, Generation, Term};
+
+    use super::*;
+    use crate::preamble::testing;
+
+    const ID: CheckpointId = CheckpointId(7);
+    const CLUSTER: ClusterId = ClusterId([3; 16]);
+
+    fn footer() -> Footer {
+        Footer {
+            id: ID,
+            cluster: CLUSTER,
+            stamp: Stamp::new(Generation(1), Term(4), CommitNumber(99)),
+            index_offset: 8192,
+            entries: 3,
+            index_crc: 5,
+            state_offset: 8252,
+            state_bytes: 11,
+            state_crc: 6,
+        }
+    }
+
+    #[test]
+    fn round_trips() {
+        assert_eq!(
+            check_header(&encode_header(ID, CLUSTER), ID, CLUSTER),
+            Ok(())
+        );
+        assert_eq!(Footer::decode(&footer().encode(), 12288), Ok(footer()));
+        for codec in [Codec::Zero, Codec::Raw, Codec::Lz4, Codec::Zstd] {
+            let blob = Blob {
+                offset: 1 << 33,
+                length: 4096,
+                codec,
+                crc: 77,
+            };
+            let page = PageNumber(9);
+            let entry = Entry { page, blob };
+            let mut bytes = Vec::new();
+            entry.put(&mut bytes);
+            assert_eq!(bytes.len(), ENTRY_BYTES);
+            assert_eq!(Entry::take(&mut &bytes[..]), Some(entry));
+        }
+    }
+
+    #[test]
+    fn detects_bit_flips_and_newer_versions() {
+        let (header, foot) = (encode_header(ID, CLUSTER), footer().encode());
+        testing::assert_detects_flips_and_versions(&header, |bytes| {
+            check_header(bytes, ID, CLUSTER)
+        });
+        testing::assert_detects_flips_and_versions(&foot, |bytes| Footer::decode(bytes, 12288));
+    }
+
+    #[test]
+    fn rejects_footer_that_points_outside_the_file() {
+        for file_bytes in [0, 127, 8252, 8390] {
+            let decoded = Footer::decode(&footer().encode(), file_bytes);
+            assert!(
+                matches!(decoded, Err(DecodeError::Damaged(_))),
+                "{file_bytes}"
+            );
+        }
+        assert!(Footer::decode(&footer().encode(), 8391).is_ok());
+    }
+
+    #[test]
+    fn file_names_map_to_ids() {
+        assert_eq!(name(ID), "images/0000000007.image");
+        assert_eq!(id_of("0000000007.image"), Some(ID));
+        for invalid in ["7.image", "0000000007.image.new", "0000000007", "x.image"] {
+            assert_eq!(id_of(invalid), None, "{invalid}");
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Where the newest stored bytes of each page are: the images of a chain, folded.
+
+use std::collections::BTreeMap;
+
+use plurix_wire::{CheckpointId, PageNumber};
+
+use super::format::{Blob, ENTRY_BYTES, Entry};
+
+const CHUNK_PAGES: usize = 512;
+
+/// Where a page is stored.
+#[derive(Debug, Clone, Copy, Default)]
+struct Location {
+    /// Zero if it is nowhere.
+    file_id: CheckpointId,
+    blob: Blob,
+}
+
+/// The image and the entry of every stored page, and how many pages each image still serves.
+#[derive(Debug, Default)]
+pub(crate) struct Locations {
+    chunks: Vec<Option<Box<[Location; CHUNK_PAGES]>>>,
+    live: BTreeMap<CheckpointId, LiveData>,
+}
+
+/// The pages that an image serves, and the bytes that they take in it.
+#[derive(Debug, Default)]
+struct LiveData {
+    pages: u64,
+    bytes: u64,
+}
+
+impl LiveData {
+    fn add(&mut self, pages: u64, bytes: u64) {
+        self.pages += pages;
+        self.bytes += bytes;
+    }
+}
+
+fn bytes_of(blob: Blob) -> u64 {
+    u64::from(blob.length) + ENTRY_BYTES as u64
+}
+
+impl Locations {
+    /// Where `page` is, if it is stored.
+    pub(crate) fn get(&self, page: PageNumber) -> Option<(CheckpointId, Entry)> {
+        let (chunk, index) = position(page);
+        let Location { file_id, blob } = self.chunks.get(chunk)?.as_ref()?[index];
+        (file_id != CheckpointId(0)).then_some((file_id, Entry { page, blob }))
+    }
+
+    /// The page of `entry` is stored in `file_id` from now on.
+    pub(crate) fn set(&mut self, file_id: CheckpointId, entry: &Entry) {
+        let location = Location {
+            file_id,
+            blob: entry.blob,
+        };
+        let before = std::mem::replace(self.slot_mut(entry.page), location);
+        if before.file_id != CheckpointId(0) {
+            let live = self
+                .live
+                .get_mut(&before.file_id)
+                .expect("it serves this page");
+            live.pages -= 1;
+            live.bytes -= bytes_of(before.blob);
+            if live.pages == 0 {
+                self.live.remove(&before.file_id);
+            }
+        }
+        self.live
+            .entry(file_id)
+            .or_default()
+            .add(1, bytes_of(entry.blob));
+    }
+
+    /// As [`set`](Self::set) of each entry whose page is not stored elsewhere already. A large heap
+    /// has many, so they are counted together.
+    pub(crate) fn add_older(&mut self, file_id: CheckpointId, entries: &[Entry]) {
+        let (mut added, mut bytes) = (0, 0);
+        for entry in entries {
+            let slot = self.slot_mut(entry.page);
+            if slot.file_id == CheckpointId(0) {
+                (slot.file_id, slot.blob) = (file_id, entry.blob);
+                added += 1;
+                bytes += bytes_of(entry.blob);
+            }
+        }
+        if added > 0 {
+            self.live.entry(file_id).or_default().add(added, bytes);
+        }
+    }
+
+    fn slot_mut(&mut self, page: PageNumber) -> &mut Location {
+        let (chunk, index) = position(page);
+        if chunk >= self.chunks.len() {
+            self.chunks.resize_with(chunk + 1, || None);
+        }
+        let chunk =
+            self.chunks[chunk].get_or_insert_with(|| Box::new([Location::default(); CHUNK_PAGES]));
+        &mut chunk[index]
+    }
+
+    /// Pages that `file_id` serves.
+    pub(crate) fn live_pages_in(&self, file_id: CheckpointId) -> u64 {
+        self.live.get(&file_id).map_or(0, |live| live.pages)
+    }
+
+    /// Bytes of `file_id` that belong to the pages it serves.
+    pub(crate) fn live_bytes_in(&self, file_id: CheckpointId) -> u64 {
+        self.live.get(&file_id).map_or(0, |live| live.bytes)
+    }
+
+    /// All stored pages.
+    pub(crate) fn len(&self) -> u64 {
+        self.live.values().map(|live| live.pages).sum()
+    }
+
+    /// All stored pages, ascending.
+    pub(crate) fn pages(&self) -> impl Iterator<Item = PageNumber> {
+        let chunks = self.chunks.iter().enumerate();
+        chunks.flat_map(|(chunk_index, chunk)| {
+            let pages = chunk.iter().flat_map(|chunk| chunk.iter()).enumerate();
+            pages
+                .filter(|(_, location)| location.file_id != CheckpointId(0))
+                .map(move |(index, _)| PageNumber((chunk_index * CHUNK_PAGES + index) as u32))
+        })
+    }
+
+    /// The images that serve a page, ascending.
+    pub(crate) fn file_ids(&self) -> impl Iterator<Item = CheckpointId> {
+        self.live.keys().copied()
+    }
+}
+
+fn position(page: PageNumber) -> (usize, usize) {
+    let page = page.0 as usize;
+    (page / CHUNK_PAGES, page % CHUNK_PAGES)
+}

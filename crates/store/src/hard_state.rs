@@ -1,0 +1,133 @@
+//! The file `hard_state`: what one of several page servers must not forget, whatever becomes of its log. Where there is one
+//! page server, there is no such file.
+//!
+//! ```text
+//!  0          8         12      16       24     32          40       48       56      59      64
+//! +----------+---------+-------+--------+------+-----------+--------+--------+-------+------+
+//! | PLURIXBA | version | crc32 | server | term | voted for | cut    | synced | flags | zero |
+//! | u8 × 8   | u32     | u32   | u64    | u64  | u64       | u64    | u64    | u8 × 3| × 5  |
+//! +----------+---------+-------+--------+------+-----------+--------+--------+-------+------+
+//! ```
+//!
+//! `truncate_to` and `synced` are numbers of records plus one, or zero for none. The flags, one byte each: it has voted, it
+//! founded the cluster, it is in doubt.
+
+use plurix_wire::server_membership::HardState;
+use plurix_wire::{ServerId, Term};
+
+use crate::disk::Directory;
+use crate::error::{FileError, NewerVersion, OpenError};
+use crate::fields::{Field, ids, layout};
+use crate::identity::FORMAT_VERSION;
+use crate::preamble::{self, DecodeError};
+
+pub(crate) const NAME: &str = "ballot";
+const MAGIC: &[u8; 8] = b"PLURIXBA";
+const BYTES: usize = 64;
+
+/// As it stands in the file.
+struct OnDisk {
+    id: ServerId,
+    term: Term,
+    voted_for: ServerId,
+    truncate_to: u64,
+    synced: u64,
+    has_voted: bool,
+    is_founder: bool,
+    is_recovering: bool,
+}
+
+ids!(ServerId);
+layout!(OnDisk {
+    id,
+    term,
+    voted_for,
+    truncate_to,
+    synced,
+    has_voted,
+    is_founder,
+    is_recovering
+});
+
+pub(crate) fn encode(hard_state: &HardState) -> Vec<u8> {
+    let records = |records: Option<u64>| records.map_or(0, |records| records + 1);
+    let layout = OnDisk {
+        id: hard_state.id,
+        term: hard_state.term,
+        voted_for: hard_state.voted_for.unwrap_or_default(),
+        truncate_to: records(hard_state.truncate_to),
+        synced: records(hard_state.synced),
+        has_voted: hard_state.voted_for.is_some(),
+        is_founder: hard_state.is_founder,
+        is_recovering: hard_state.is_recovering,
+    };
+    preamble::encode(MAGIC, FORMAT_VERSION, &layout, BYTES)
+}
+
+fn decode(bytes: &[u8]) -> Result<HardState, DecodeError> {
+    let bad_magic = "it does not begin with PLURIXBA";
+    let layout: OnDisk = preamble::decode(bytes, MAGIC, FORMAT_VERSION, bad_magic)?;
+    if bytes.len() != BYTES {
+        return Err(DecodeError::Damaged("its length does not fit its version"));
+    }
+    Ok(HardState {
+        id: layout.id,
+        term: layout.term,
+        voted_for: layout.has_voted.then_some(layout.voted_for),
+        is_founder: layout.is_founder,
+        is_recovering: layout.is_recovering,
+        truncate_to: layout.truncate_to.checked_sub(1),
+        synced: layout.synced.checked_sub(1),
+    })
+}
+
+/// The ballot in `directory`, if there is one.
+pub(crate) fn load(directory: &dyn Directory) -> Result<Option<HardState>, OpenError> {
+    if !directory.list("")?.iter().any(|entry| entry == NAME) {
+        return Ok(None);
+    }
+    let file = directory.path(NAME);
+    let mut bytes = Vec::new();
+    directory.read(NAME, 0..0, &mut bytes)?;
+    bytes.resize(directory.length(NAME)? as usize, 0);
+    match decode(&bytes) {
+        Ok(hard_state) => Ok(Some(hard_state)),
+        Err(DecodeError::Damaged(reason)) => Err(OpenError::IdentityDamaged { file, reason }),
+        Err(DecodeError::NewerVersion(found)) => {
+            let known = FORMAT_VERSION;
+            Err(NewerVersion {
+                file,
+                found,
+                supported: known,
+            }
+            .into())
+        }
+    }
+}
+
+pub(crate) fn save(directory: &dyn Directory, hard_state: &HardState) -> Result<(), FileError> {
+    directory.replace(NAME, &encode(hard_state))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::preamble::testing;
+
+    #[test]
+    fn round_trips_and_detects_damage() {
+        let sample = HardState {
+            id: ServerId(77),
+            term: Term(3),
+            voted_for: Some(ServerId(0)),
+            is_founder: true,
+            is_recovering: false,
+            truncate_to: Some(0),
+            synced: None,
+        };
+        let bytes = encode(&sample);
+        assert_eq!(decode(&bytes), Ok(sample));
+        testing::assert_detects_flips_and_versions(&bytes, decode);
+        testing::assert_detects_truncation(&bytes, decode);
+    }
+}

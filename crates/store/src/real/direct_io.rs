@@ -1,0 +1,246 @@
+//! Files of a real directory as background work sees them: images written past the kernel's cache,
+//! in large pieces.
+
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::mem;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::sync::Arc;
+
+use rustix::fs::{FallocateFlags, OFlags};
+use rustix::io::Errno;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
+
+use super::worker::Worker;
+use super::{RealDirectory, make_directory, rename};
+use crate::directory::TEMP_SUFFIX;
+use crate::disk::{Directory, Files};
+
+/// Bytes that are written in one piece.
+const BUFFER_BYTES: usize = 1 << 20;
+/// Pieces in memory: one is made, one waits, and one is written.
+const BUFFER_COUNT: usize = 3;
+/// Bytes that are allocated ahead in one piece.
+const PREALLOCATE_BYTES_MAX: u64 = 32 << 20;
+
+/// A block that lies as the disk wants it.
+#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C, align(4096))]
+struct Block([u8; 4096]);
+
+/// The files of one directory, on the thread that makes images. Another thread writes what it has
+/// made, so that the disk need not wait for the next piece, nor the next piece for the disk.
+pub(crate) struct RealFiles {
+    directory: Arc<RealDirectory>,
+    pending: Option<PendingFile>,
+    /// Bytes that wait for more of them.
+    buffer: Vec<Block>,
+    /// Pieces for later ones.
+    free_buffers: Vec<Vec<Block>>,
+    writer: Worker<WriteRequest, (Vec<Block>, io::Result<()>)>,
+    /// Pieces that the writer has.
+    in_flight: usize,
+}
+
+/// A file that has no name of its own yet.
+struct PendingFile {
+    name: String,
+    file: Arc<File>,
+    /// Bytes that were given to the writer.
+    offset: u64,
+    /// Bytes that wait in the piece.
+    buffered: usize,
+    /// Bytes that blocks were allocated for.
+    allocated: u64,
+}
+
+/// Bytes on their way to the disk.
+struct WriteRequest {
+    file: Arc<File>,
+    offset: u64,
+    bytes: usize,
+    blocks: Vec<Block>,
+    /// Blocks to be allocated first.
+    preallocate: Option<Range<u64>>,
+}
+
+impl RealFiles {
+    pub(crate) fn new(directory: Arc<RealDirectory>) -> io::Result<Self> {
+        let new_buffer = || vec![Block([0; 4096]); BUFFER_BYTES / 4096];
+        let write = |request: WriteRequest| {
+            let outcome = request.write();
+            (request.blocks, outcome)
+        };
+        Ok(Self {
+            directory,
+            pending: None,
+            buffer: new_buffer(),
+            free_buffers: (1..BUFFER_COUNT).map(|_| new_buffer()).collect(),
+            writer: Worker::start("plurix-pieces", write, || {})?,
+            in_flight: 0,
+        })
+    }
+
+    /// Has what waits written.
+    fn flush(&mut self) -> io::Result<()> {
+        let free = match self.free_buffers.pop() {
+            Some(free) => free,
+            None => self.wait_for_write()?,
+        };
+        let pending = require_pending(&mut self.pending)?;
+        let bytes = mem::take(&mut pending.buffered);
+        self.writer.send(WriteRequest {
+            file: Arc::clone(&pending.file),
+            offset: pending.offset,
+            bytes,
+            blocks: mem::replace(&mut self.buffer, free),
+            preallocate: pending.reserve_blocks(bytes as u64),
+        });
+        pending.offset += bytes as u64;
+        self.in_flight += 1;
+        Ok(())
+    }
+
+    /// Waits until the oldest piece that the writer has is written; returns its memory.
+    fn wait_for_write(&mut self) -> io::Result<Vec<Block>> {
+        self.in_flight -= 1;
+        let (blocks, outcome) = self.writer.wait()?;
+        match outcome {
+            Ok(()) => Ok(blocks),
+            Err(error) => {
+                self.free_buffers.push(blocks);
+                Err(error)
+            }
+        }
+    }
+
+    /// Waits until the writer has nothing left; returns the first failure.
+    fn wait_for_all_writes(&mut self) -> io::Result<()> {
+        let mut outcome = Ok(());
+        while self.in_flight > 0 {
+            let written = self.wait_for_write();
+            outcome = outcome.and(written.map(|blocks| self.free_buffers.push(blocks)));
+        }
+        outcome
+    }
+}
+
+impl PendingFile {
+    /// The blocks to be allocated before `more` bytes are written. One by one, each would be a change
+    /// of the file's metadata.
+    fn reserve_blocks(&mut self, more: u64) -> Option<Range<u64>> {
+        let begin = self.allocated;
+        while self.offset + more > self.allocated {
+            self.allocated += PREALLOCATE_BYTES_MAX.min(self.allocated.max(BUFFER_BYTES as u64));
+        }
+        (begin < self.allocated).then_some(begin..self.allocated)
+    }
+}
+
+impl WriteRequest {
+    fn write(&self) -> io::Result<()> {
+        if let Some(range) = &self.preallocate {
+            allocate(&self.file, range)?;
+        }
+        let bytes = &self.blocks.as_bytes()[..self.bytes];
+        self.file.write_all_at(bytes, self.offset).or_else(|error| {
+            // The file system, or the length, is none for writing past the cache.
+            if error.raw_os_error() != Some(Errno::INVAL.raw_os_error()) {
+                return Err(error);
+            }
+            rustix::fs::fcntl_setfl(&self.file, OFlags::empty())?;
+            self.file.write_all_at(bytes, self.offset)
+        })
+    }
+}
+
+fn allocate(file: &File, range: &Range<u64>) -> io::Result<()> {
+    loop {
+        let flags = FallocateFlags::KEEP_SIZE;
+        match rustix::fs::fallocate(file, flags, range.start, range.end - range.start) {
+            // Blocks that are not allocated ahead are when they are written.
+            Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOSPC) => return Ok(()),
+            Err(Errno::INTR) => {}
+            Err(errno) => return Err(errno.into()),
+        }
+    }
+}
+
+impl Files for RealFiles {
+    fn directory(&self) -> Arc<dyn Directory> {
+        self.directory.clone()
+    }
+
+    fn create(&mut self, name: &str) -> io::Result<()> {
+        self.abort();
+        let path = self.directory.path(&format!("{name}{TEMP_SUFFIX}"));
+        if let Some(parent) = path.parent() {
+            make_directory(parent)?;
+        }
+        let mut options = OpenOptions::new();
+        options.write(true).create(true).truncate(true);
+        let file = options
+            .clone()
+            .custom_flags(OFlags::DIRECT.bits() as i32)
+            .open(&path)
+            .or_else(|_| options.open(&path))?;
+        self.pending = Some(PendingFile {
+            name: name.to_owned(),
+            file: Arc::new(file),
+            offset: 0,
+            buffered: 0,
+            allocated: 0,
+        });
+        Ok(())
+    }
+
+    fn append(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+        loop {
+            let buffered = &mut require_pending(&mut self.pending)?.buffered;
+            let buffer = &mut self.buffer.as_mut_bytes()[*buffered..];
+            let taken = bytes.len().min(buffer.len());
+            buffer[..taken].copy_from_slice(&bytes[..taken]);
+            *buffered += taken;
+            bytes = &bytes[taken..];
+            if *buffered < BUFFER_BYTES {
+                return Ok(());
+            }
+            self.flush()?;
+        }
+    }
+
+    fn finish(&mut self) -> io::Result<()> {
+        self.flush()?;
+        self.wait_for_all_writes()?;
+        let pending = require_pending(&mut self.pending)?;
+        // Blocks that were allocated ahead and not written are given back.
+        pending.file.set_len(pending.offset)?;
+        pending.file.sync_all()?;
+        let path = self.directory.path(&pending.name);
+        let temp_path = self
+            .directory
+            .path(&format!("{}{TEMP_SUFFIX}", pending.name));
+        rename(&temp_path, &path)?;
+        self.pending = None;
+        Ok(())
+    }
+
+    fn abort(&mut self) {
+        // What is not wanted any more may have failed.
+        let _ = self.wait_for_all_writes();
+        if let Some(pending) = self.pending.take() {
+            let path = self
+                .directory
+                .path(&format!("{}{TEMP_SUFFIX}", pending.name));
+            // What cannot be removed is removed at the next opening.
+            let _ = fs::remove_file(path);
+        }
+    }
+}
+
+fn require_pending(require_pending: &mut Option<PendingFile>) -> io::Result<&mut PendingFile> {
+    require_pending
+        .as_mut()
+        .ok_or_else(|| io::Error::other("no file was begun"))
+}

@@ -1,0 +1,114 @@
+//! The first block of an exported checkpoint.
+//!
+//! ```text
+//!  0          8         12      16    24           40      48      56     64           72         4096
+//! +----------+---------+-------+-----+------------+-------+-------+------+------------+---------+
+//! | PLURIXCP | version | crc32 | id  | cluster id | heap  | taken | term | generation | zero    |
+//! | u8 × 8   | u32     | u32   | u64 | u8 × 16    | bytes | at ms | u64  | u64        |         |
+//! |          |         |       |     |            | u64   | u64   |      |            |         |
+//! +----------+---------+-------+-----+------------+-------+-------+------+------------+---------+
+//! ```
+//!
+//! `term` and `generation` are the newest that the store had used when the file was written; what is
+//! made of the file goes on behind them.
+
+use plurix_wire::wal_record::Stamp;
+use plurix_wire::{CheckpointId, ClusterId, Generation, Term};
+
+use crate::checkpoint_file::format::BLOCK_BYTES;
+use crate::fields::layout;
+use crate::identity::Identity;
+use crate::manifest::Checkpoint;
+use crate::preamble::{self, DecodeError};
+
+/// Version of the format that this program writes. What follows the head is an image.
+pub(crate) const EXPORT_VERSION: u32 = crate::checkpoint_file::CHECKPOINT_FILE_VERSION;
+
+const MAGIC: &[u8; 8] = b"PLURIXCP";
+
+/// What the first block says.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ExportHeader {
+    pub(crate) id: CheckpointId,
+    pub(crate) cluster: ClusterId,
+    pub(crate) heap_bytes: u64,
+    /// When the checkpoint was complete, in milliseconds since 1970.
+    pub(crate) taken_at_ms: u64,
+    pub(crate) term: Term,
+    pub(crate) generation: Generation,
+}
+
+layout!(ExportHeader { id [4], cluster, heap_bytes, taken_at_ms, term, generation [4] });
+
+impl ExportHeader {
+    /// That of a checkpoint in a store of this identity.
+    pub(crate) fn new(identity: &Identity, checkpoint: &Checkpoint) -> Self {
+        Self {
+            id: checkpoint.id,
+            cluster: identity.cluster,
+            heap_bytes: identity.heap_bytes,
+            taken_at_ms: checkpoint.taken_at_ms,
+            term: identity.term.max(checkpoint.stamp.term),
+            generation: identity.generation.max(checkpoint.stamp.generation),
+        }
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        preamble::encode(MAGIC, EXPORT_VERSION, self, BLOCK_BYTES)
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let bad_magic = "it is no exported checkpoint";
+        let header: Self = preamble::decode(bytes, MAGIC, EXPORT_VERSION, bad_magic)?;
+        let used = Stamp {
+            generation: header.generation,
+            term: header.term,
+            ..Stamp::default()
+        };
+        // The first thing that follows is a term, and a generation.
+        let can_continue = used.has_successor() && header.generation.next().0 < u32::MAX;
+        can_continue
+            .then_some(header)
+            .ok_or(DecodeError::Damaged("its term or generation is impossible"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::preamble::testing;
+
+    fn sample() -> ExportHeader {
+        ExportHeader {
+            id: CheckpointId(7),
+            cluster: ClusterId([3; 16]),
+            heap_bytes: 1 << 40,
+            taken_at_ms: 5,
+            term: Term(8),
+            generation: Generation(2),
+        }
+    }
+
+    #[test]
+    fn round_trips() {
+        assert_eq!(ExportHeader::decode(&sample().encode()), Ok(sample()));
+    }
+
+    #[test]
+    fn detects_bit_flips_and_newer_versions() {
+        testing::assert_detects_flips_and_versions(&sample().encode(), ExportHeader::decode);
+    }
+
+    #[test]
+    fn rejects_generation_without_successor() {
+        let generation = Generation(u32::MAX - 1);
+        let last = ExportHeader {
+            generation,
+            ..sample()
+        };
+        assert!(matches!(
+            ExportHeader::decode(&last.encode()),
+            Err(DecodeError::Damaged(_))
+        ));
+    }
+}

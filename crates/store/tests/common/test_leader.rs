@@ -1,0 +1,311 @@
+//! Plays the leader: a heap that commits change, and checkpoints of it that are collected while it
+//! goes on changing. What every commit left is remembered, so that a restored heap can be judged.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use plurix_store::simulated::{Machine, SimulatedDisk};
+use plurix_store::{
+    Checkpoint, CheckpointError, CheckpointRequest, Disk, Options, ReplayError, Store,
+};
+use plurix_wire::team_checkpoint_pages::{self, StagedTeamCheckpoint};
+use plurix_wire::wal_record::{Body, Record, Stamp};
+use plurix_wire::{
+    CheckpointStrategy, Durability, Generation, PAGE_BYTES, PageBytes, PageNumber, TeamId,
+    WriteSetBuilder,
+};
+
+use super::{Error, control, mix, options};
+
+/// The pages of a heap that are not all zero, by number.
+pub(crate) type Heap = BTreeMap<u32, PageBytes>;
+
+/// Applies a record; `staged` has the pages of a recovery line that is not complete.
+pub(crate) fn apply(heap: &mut Heap, staged: &mut StagedTeamCheckpoint, record: &Record) {
+    match &record.body {
+        Body::Commit { writes, .. } => {
+            for section in writes.sections() {
+                let page = heap.entry(section.page().0).or_insert([0; PAGE_BYTES]);
+                section.apply(page);
+            }
+        }
+        Body::TeamCheckpointChunk {
+            team,
+            chunk: piece,
+            writes,
+        } => staged.add(*team, *piece, writes),
+        Body::TeamCheckpoint {
+            team,
+            chunks: pieces,
+            ..
+        } => {
+            let pages = staged.take(*team, *pieces).expect("all pages are there");
+            heap.extend(pages.iter().map(|(page, bytes)| (page.0, bytes)));
+        }
+        _ => {}
+    }
+}
+
+/// A store, restored: its heap, and the state that came with the checkpoint.
+pub(crate) struct Restored<D: Disk> {
+    pub(crate) store: Store<D>,
+    pub(crate) heap: Heap,
+    pub(crate) state: Vec<u8>,
+    pub(crate) last: Stamp,
+    pub(crate) generation: Option<Generation>,
+    /// Records behind the checkpoint.
+    pub(crate) records: u64,
+    pub(crate) skipped: usize,
+}
+
+/// Opens a store and reads all of its heap.
+pub(crate) fn restore<D: Disk>(disk: D, options: Options) -> Result<Restored<D>, Error> {
+    let mut store = Store::create_or_open(disk, options).map_err(Error::Open)?;
+    let base = store.base().clone();
+    let (mut heap, mut staged) = (Heap::new(), StagedTeamCheckpoint::default());
+    let stored = store.stored_pages();
+    for page in stored.pages() {
+        let bytes = stored.read(page).map_err(Error::Page)?;
+        heap.insert(page.0, *bytes.expect("it was listed"));
+    }
+    let recovered = store
+        .replay(|record| {
+            apply(&mut heap, &mut staged, record);
+            Ok::<_, Infallible>(())
+        })
+        .map_err(|error: ReplayError| Error::Replay(error))?;
+    heap.retain(|_, bytes| *bytes != [0; PAGE_BYTES]);
+    Ok(Restored {
+        store,
+        heap,
+        state: base.state,
+        last: recovered.last,
+        generation: recovered.new_generation,
+        records: recovered.records,
+        skipped: base.skipped.len(),
+    })
+}
+
+/// [`restore`]s what a simulated machine has.
+pub(crate) fn reopen(
+    machine: &Machine,
+    durability: Durability,
+    boot: u8,
+) -> Result<Restored<SimulatedDisk>, Error> {
+    restore(machine.disk(), options(durability, boot))
+}
+
+/// A leader of random commits.
+pub(crate) struct TestLeader<D: Disk> {
+    pub(crate) store: Store<D>,
+    pub(crate) heap: Heap,
+    staged: StagedTeamCheckpoint,
+    dirty: BTreeSet<u32>,
+    /// Pages as of the cut that are yet to be collected.
+    frozen: Vec<(u32, PageBytes)>,
+    /// Pages changed in the window of the running checkpoint, dirty again if it fails.
+    in_checkpoint: BTreeSet<u32>,
+    seed: u64,
+    draws: u64,
+    /// Pages that commits write to.
+    pub(crate) pages: u64,
+}
+
+impl<D: Disk> TestLeader<D> {
+    /// Leads what was restored; returns nothing if the disk is dead.
+    pub(crate) fn start(restored: Restored<D>, seed: u64) -> Option<Self> {
+        let Restored {
+            mut store, heap, ..
+        } = restored;
+        super::start_term(&mut store, restored.generation).ok()?;
+        // What came from the log since the checkpoint is dirty; to take all for that does no harm.
+        let dirty = match restored.records {
+            0 => BTreeSet::new(),
+            _ => heap.keys().copied().collect(),
+        };
+        Some(Self {
+            store,
+            heap,
+            staged: StagedTeamCheckpoint::default(),
+            dirty,
+            frozen: Vec::new(),
+            in_checkpoint: BTreeSet::new(),
+            seed,
+            draws: 0,
+            pages: 24,
+        })
+    }
+
+    fn draw(&mut self, bound: u64) -> u64 {
+        self.draws += 1;
+        mix(self.seed, self.draws) % bound
+    }
+
+    /// The next commit, which changes a few bytes of a page or two.
+    pub(crate) fn next_commit(&mut self) -> Record {
+        let mut builder = WriteSetBuilder::new();
+        let first = self.draw(self.pages) as u32;
+        let second = first + 1 + self.draw(5) as u32;
+        for page in [first, second].into_iter().take(1 + self.draw(2) as usize) {
+            let length = 1 + self.draw(200) as usize;
+            let offset = self.draw((PAGE_BYTES - length) as u64) as usize;
+            let value = self.draw(4) as u8;
+            builder.push(PageNumber(page), offset, &vec![value; length]);
+        }
+        super::commit_of(self.store.last(), builder.finish())
+    }
+
+    /// So many commits, each of which waits for room.
+    pub(crate) fn append_commits(&mut self, count: usize) {
+        for _ in 0..count {
+            let record = self.next_commit();
+            while !self.append(&record) {
+                std::thread::yield_now();
+            }
+        }
+    }
+
+    /// Takes so many checkpoints, each after ten commits; returns them with the heap at each.
+    pub(crate) fn take_checkpoints(&mut self, checkpoints: usize) -> Vec<(Checkpoint, Heap)> {
+        let taken = (0..checkpoints).map(|_| {
+            self.append_commits(10);
+            let checkpoint = self.checkpoint(CheckpointStrategy::NonBlocking);
+            (
+                checkpoint.expect("nothing fails here"),
+                self.nonzero_pages(),
+            )
+        });
+        taken.collect()
+    }
+
+    /// Logs and applies `record`; returns whether there was room.
+    pub(crate) fn append(&mut self, record: &Record) -> bool {
+        // Once to ask for the next segment, and once to take it.
+        self.store.maintain(Duration::ZERO);
+        self.store.maintain(Duration::ZERO);
+        self.append_if_it_fits(record)
+    }
+
+    /// The same, without asking for room.
+    pub(crate) fn append_if_it_fits(&mut self, record: &Record) -> bool {
+        if record.encoded_bytes() as u64 > self.store.commit_capacity() {
+            return false;
+        }
+        self.store.append(record).expect("the log is open");
+        if let Body::Commit { writes, .. } | Body::TeamCheckpointChunk { writes, .. } = &record.body
+        {
+            self.dirty
+                .extend(writes.sections().map(|section| section.page().0));
+        }
+        apply(&mut self.heap, &mut self.staged, record);
+        true
+    }
+
+    /// Logs a recovery line of two pages, in two pieces, with a commit in between; and before it one that came
+    /// to nothing.
+    pub(crate) fn append_team_checkpoint(&mut self, value: u8) {
+        let team = TeamId(5);
+        let pages = |piece: u32, value: u8| {
+            let mut bytes = [0; PAGE_BYTES];
+            bytes[..100].fill(value);
+            let writes = team_checkpoint_pages::encode([(PageNumber(30 + piece), &bytes)]);
+            Body::TeamCheckpointChunk {
+                team,
+                chunk: piece,
+                writes,
+            }
+        };
+        for body in [pages(0, !value), pages(0, value)] {
+            assert!(self.append(&control(self.store.last(), body)));
+        }
+        let commit = self.next_commit();
+        assert!(self.append(&commit));
+        assert!(self.append(&control(self.store.last(), pages(1, value))));
+        let last = self.store.last();
+        let number = last.number.next();
+        let state = vec![value; 9].into();
+        let body = Body::TeamCheckpoint {
+            team,
+            chunks: 2,
+            state,
+        };
+        assert!(self.append(&control(Stamp { number, ..last }, body)));
+    }
+
+    /// Begins a checkpoint, whose state names its cut.
+    pub(crate) fn begin_checkpoint(&mut self, strategy: CheckpointStrategy) {
+        let stamp = self.store.last();
+        self.store.begin_checkpoint(CheckpointRequest {
+            stamp,
+            state: stamp.number.0.to_le_bytes().to_vec(),
+            strategy,
+            snooped_percent: None,
+        });
+        self.in_checkpoint = std::mem::take(&mut self.dirty);
+        let frozen = self
+            .in_checkpoint
+            .iter()
+            .filter_map(|page| self.heap.get_key_value(page));
+        self.frozen = frozen.map(|(page, bytes)| (*page, *bytes)).collect();
+        if !strategy.collects_pages() {
+            self.frozen.clear();
+        }
+        self.collect();
+    }
+
+    /// Hands a few frozen pages to the store, and says so when there are no more.
+    pub(crate) fn collect(&mut self) {
+        let capacity = self.store.checkpoint_capacity().min(3);
+        let take = capacity.min(self.frozen.len());
+        let pages = self.frozen.drain(..take);
+        let pages: Vec<_> = pages
+            .map(|(page, bytes)| (PageNumber(page), Arc::new(bytes)))
+            .collect();
+        if !pages.is_empty() {
+            self.store.add_to_checkpoint(pages);
+        }
+        if self.frozen.is_empty() && self.store.checkpoint_capacity() > 0 {
+            self.store
+                .finish_checkpoint()
+                .expect("the log has not failed");
+        }
+    }
+
+    /// Lets the checkpoint go on.
+    pub(crate) fn poll(&mut self) -> Option<Result<Checkpoint, CheckpointError>> {
+        if self.store.is_checkpointing() && self.store.checkpoint_capacity() > 0 {
+            self.collect();
+        }
+        let _ = self.store.poll_sync();
+        let outcome = self.store.poll_checkpoint(true);
+        if let Some(Err(_)) = &outcome {
+            self.dirty.append(&mut self.in_checkpoint);
+            self.frozen.clear();
+        }
+        outcome
+    }
+
+    /// Takes a checkpoint to its end.
+    pub(crate) fn checkpoint(
+        &mut self,
+        strategy: CheckpointStrategy,
+    ) -> Result<Checkpoint, CheckpointError> {
+        self.begin_checkpoint(strategy);
+        loop {
+            self.store.drain();
+            if let Some(outcome) = self.poll() {
+                return outcome;
+            }
+            std::thread::yield_now();
+        }
+    }
+
+    /// The heap without pages that are all zero.
+    pub(crate) fn nonzero_pages(&self) -> Heap {
+        let mut heap = self.heap.clone();
+        heap.retain(|_, bytes| *bytes != [0; PAGE_BYTES]);
+        heap
+    }
+}

@@ -1,0 +1,250 @@
+//! Going back to an earlier checkpoint: the heap is as it was there or as it was before, whatever
+//! happens meanwhile, and what was abandoned never comes back by itself.
+
+use plurix_store::simulated::{Granularity, Machine};
+use plurix_store::{Checkpoint, Disk, Origin, RealDisk, ReplayError, RestoreError, Store};
+use plurix_wire::Durability::{self, Durable, Memory};
+use plurix_wire::{CheckpointId, CheckpointStrategy, CommitNumber, Generation};
+
+use crate::common::test_leader::{Heap, TestLeader, reopen, restore};
+use crate::common::{Error, assert_matches, clone_machine, mix, options};
+
+/// A machine whose store has four checkpoints and some commits behind them, and these.
+fn machine(durability: Durability) -> (Machine, Vec<(Checkpoint, Heap)>, Heap) {
+    let machine = Machine::new();
+    let restored = reopen(&machine, durability, 1).unwrap();
+    let mut leader = TestLeader::start(restored, 7).unwrap();
+    let taken = leader.take_checkpoints(4);
+    leader.append_commits(3);
+    leader.store.sync().unwrap();
+    let newest = leader.nonzero_pages();
+    drop(leader);
+    machine.kill();
+    (machine, taken, newest)
+}
+
+fn roll_back<D: Disk>(
+    disk: D,
+    durability: Durability,
+    to: Option<u32>,
+) -> Result<Checkpoint, RestoreError> {
+    let mut store = Store::create_or_open(disk, options(durability, 1)).unwrap();
+    store.roll_back(to.map(CheckpointId))
+}
+
+#[test]
+fn rollback_restores_checkpoint_and_accepts_new_commits() {
+    for durability in [Memory, Durable] {
+        let (machine, taken, _) = machine(durability);
+        let (second, heap) = &taken[1];
+        let restored = roll_back(machine.disk(), durability, Some(2)).unwrap();
+        assert_eq!(
+            (restored.id, restored.stamp, restored.origin, restored.pages),
+            (
+                CheckpointId(5),
+                second.stamp,
+                Origin::Restored,
+                second.pages
+            )
+        );
+        machine.kill();
+        let mut rolled_back = reopen(&machine, durability, 1).unwrap();
+        assert!(rolled_back.heap == *heap);
+        assert_eq!((rolled_back.last, rolled_back.records), (second.stamp, 0));
+        assert_eq!(rolled_back.generation, Some(second.stamp.generation.next()));
+        assert_eq!(rolled_back.state, second.stamp.number.0.to_le_bytes());
+        // Nothing of the log that was abandoned is left.
+        rolled_back.store.drain();
+        let segments = machine.names().into_iter();
+        let segments = segments.filter(|name| name.starts_with("log/"));
+        assert_eq!(segments.count(), 1);
+        let mut leader = TestLeader::start(rolled_back, 8).unwrap();
+        leader.take_checkpoints(1);
+        leader.append_commits(3);
+        let newest = leader.nonzero_pages();
+        drop(leader);
+        machine.kill();
+        let recovered = reopen(&machine, durability, 1).unwrap();
+        assert!(recovered.heap == newest);
+        assert_eq!(recovered.generation, None);
+    }
+}
+
+#[test]
+fn abandoned_checkpoint_is_a_valid_rollback_target() {
+    let (machine, taken, _) = machine(Memory);
+    roll_back(machine.disk(), Memory, Some(1)).unwrap();
+    machine.kill();
+    let mut leader = TestLeader::start(reopen(&machine, Memory, 1).unwrap(), 8).unwrap();
+    leader.append_commits(5);
+    drop(leader);
+    machine.kill();
+    let (newest, heap) = taken.last().unwrap();
+    roll_back(machine.disk(), Memory, Some(4)).unwrap();
+    machine.kill();
+    let rolled_back = reopen(&machine, Memory, 1).unwrap();
+    assert!(rolled_back.heap == *heap);
+    assert_eq!(rolled_back.last, newest.stamp);
+    // Generation 1 began behind the first checkpoint.
+    assert_eq!(rolled_back.generation, Some(Generation(2)));
+}
+
+#[test]
+fn rollback_is_atomic_under_crash_at_any_step() {
+    for power in [None, Some(Granularity::Word), Some(Granularity::Block)] {
+        let (reference, ..) = machine(Durable);
+        let before = reference.steps();
+        roll_back(reference.disk(), Durable, Some(2)).unwrap();
+        let (mut old, mut new) = (0, 0);
+        for steps in 0..=reference.steps() - before {
+            let (machine, taken, newest) = machine(Durable);
+            let disk = machine.disk();
+            machine.kill_after(steps);
+            let mut store = match Store::create_or_open(disk, options(Durable, 1)) {
+                Ok(store) => store,
+                Err(_) => continue,
+            };
+            let result = store.roll_back(Some(CheckpointId(2)));
+            drop(store);
+            match power {
+                None => machine.kill(),
+                Some(granularity) => machine.power_cut(granularity, |_, offset| {
+                    mix(steps, offset).is_multiple_of(2)
+                }),
+            }
+            let boot = if power.is_some() { 2 } else { 1 };
+            let context = format!("{power:?} after {steps} steps");
+            let restored = reopen(&machine, Durable, boot);
+            let restored = restored.unwrap_or_else(|error| panic!("{context}: {error:?}"));
+            let was_rolled_back = restored.last.number == taken[1].0.stamp.number;
+            assert!(was_rolled_back || result.is_err(), "{context}: it said so");
+            if was_rolled_back {
+                assert!(restored.heap == taken[1].1, "{context}");
+                assert!(
+                    restored.generation.is_some(),
+                    "{context}: numbers come again"
+                );
+                // However it came to this, either manifest alone says so once the log has begun.
+                for manifest in ["manifest.0", "manifest.1"] {
+                    let damaged = clone_machine(&machine);
+                    damaged.flip_bit(manifest, 999);
+                    let recovered = reopen(&damaged, Durable, boot).expect(&context);
+                    assert!(recovered.heap == taken[1].1, "{context}: {manifest}");
+                }
+                new += 1;
+            } else {
+                assert!(restored.heap == newest, "{context}");
+                old += 1;
+            }
+            // Either can be led on.
+            let mut leader = TestLeader::start(restored, 3).expect(&context);
+            leader.append_commits(5);
+            leader
+                .checkpoint(CheckpointStrategy::NonBlocking)
+                .expect(&context);
+            leader.append_commits(2);
+            let heap = leader.nonzero_pages();
+            drop(leader);
+            machine.kill();
+            let recovered = reopen(&machine, Durable, boot).expect(&context);
+            assert!(recovered.heap == heap, "{context}");
+        }
+        assert!(old > 5 && new > 1, "{old} old, {new} new");
+    }
+}
+
+#[test]
+fn damage_never_revives_abandoned_history() {
+    let (original, taken, _) = machine(Memory);
+    roll_back(original.disk(), Memory, Some(2)).unwrap();
+    original.kill();
+    // The image that it wrote, and one of those that it is made of.
+    for file in ["images/0000000005.image", "images/0000000001.image"] {
+        for boot in [1, 2] {
+            let machine = clone_machine(&original);
+            machine.remove(file);
+            let result = reopen(&machine, Memory, boot);
+            let Err(Error::Replay(ReplayError::RollbackTargetUnusable { reason })) =
+                result.map(drop)
+            else {
+                panic!("{file} was not missed");
+            };
+            assert!(reason.contains(file), "{reason}");
+        }
+    }
+    // Either manifest alone says that the heap went back.
+    for manifest in ["manifest.0", "manifest.1"] {
+        for boot in [1, 2] {
+            let machine = clone_machine(&original);
+            machine.flip_bit(manifest, 999);
+            let restored = reopen(&machine, Memory, boot).unwrap();
+            assert!(restored.heap == taken[1].1, "{manifest}");
+        }
+    }
+    // What is newer than it falls back to it, and to the log behind it.
+    let machine = clone_machine(&original);
+    let mut leader = TestLeader::start(reopen(&machine, Memory, 1).unwrap(), 8).unwrap();
+    let newer = leader.take_checkpoints(1);
+    leader.append_commits(3);
+    let heap = leader.nonzero_pages();
+    drop(leader);
+    machine.kill();
+    machine.remove(&format!("images/{:010}.image", newer[0].0.id.0));
+    let restored = reopen(&machine, Memory, 1).unwrap();
+    assert_eq!(restored.skipped, 1);
+    assert!(restored.heap == heap);
+}
+
+#[test]
+fn can_roll_back_again_after_target_is_damaged() {
+    let (machine, taken, _) = machine(Memory);
+    roll_back(machine.disk(), Memory, Some(2)).unwrap();
+    machine.kill();
+    machine.remove("images/0000000005.image");
+    assert!(reopen(&machine, Memory, 1).is_err());
+    machine.kill();
+    roll_back(machine.disk(), Memory, Some(3)).unwrap();
+    machine.kill();
+    assert!(reopen(&machine, Memory, 1).unwrap().heap == taken[2].1);
+}
+
+#[test]
+fn failed_rollback_changes_nothing() {
+    let (machine, _, newest) = machine(Memory);
+    machine.flip_bit("images/0000000002.image", 8 * 5000);
+    let unknown = roll_back(machine.disk(), Memory, Some(9)).unwrap_err();
+    assert!(unknown.to_string().contains("1, 2, 3, 4"), "{unknown}");
+    machine.kill();
+    let damaged = roll_back(machine.disk(), Memory, Some(2)).unwrap_err();
+    assert_matches!(damaged, RestoreError::Unusable { .. });
+    machine.kill();
+    machine.set_free_bytes(Some(6000));
+    let full = roll_back(machine.disk(), Memory, Some(1)).unwrap_err();
+    assert!(full.to_string().contains("free some disk space"), "{full}");
+    machine.kill();
+    machine.set_free_bytes(None);
+    machine.flip_bit("images/0000000002.image", 8 * 5000);
+    let restored = reopen(&machine, Memory, 1).unwrap();
+    assert!(restored.heap == newest);
+    let empty = Machine::new();
+    let none = roll_back(empty.disk(), Memory, None).unwrap_err();
+    assert!(matches!(none, RestoreError::NotFound(_)), "{none}");
+}
+
+#[test]
+fn rollback_works_on_real_directory() {
+    let directory = tempfile::tempdir().unwrap();
+    let disk = || RealDisk::new(directory.path().join("store"));
+    let mut store_options = options(Memory, 1);
+    store_options.segment_bytes = 64 << 10;
+    let restored = restore(disk(), store_options.clone()).unwrap();
+    let mut leader = TestLeader::start(restored, 5).unwrap();
+    let taken = leader.take_checkpoints(3);
+    drop(leader);
+    let mut store = Store::create_or_open(disk(), store_options.clone()).unwrap();
+    store.roll_back(Some(CheckpointId(2))).unwrap();
+    drop(store);
+    let rolled_back = restore(disk(), store_options).unwrap();
+    assert_eq!(rolled_back.last.number, CommitNumber(20));
+    assert!(rolled_back.heap == taken[1].1);
+}

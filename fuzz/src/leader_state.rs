@@ -1,0 +1,135 @@
+//! The leader's state in a checkpoint: whatever it says, a leader refuses it with a typed error, or
+//! lives on with it, and writes the same down again.
+
+use plurix_protocol::leader::{Event, Leader, Settings};
+use plurix_protocol::{ConnectionId, Span, Time};
+use plurix_wire::message::{Commit, IncarnationTag, Join, PageRange, Request, Resume, ToLeader};
+use plurix_wire::wal_record::Stamp;
+use plurix_wire::{
+    CommitNumber, CommitSequence, Durability, Generation, Incarnation, PAGE_BYTES, PageNumber,
+    StationId, Term, WriteSet,
+};
+
+const STAMP: Stamp = Stamp::new(Generation(2), Term(5), CommitNumber(100));
+
+fn leader(state: &[u8]) -> Option<Leader> {
+    let mut settings = Settings::new(16 * PAGE_BYTES as u64, Durability::Memory);
+    settings.stations_max = 3;
+    let mut leader = Leader::new(settings);
+    // No page: nothing is asked of images that are not there.
+    leader.start_from(STAMP, state, []).ok()?;
+    Some(leader)
+}
+
+/// The bytes are the state.
+pub(crate) fn check(bytes: &[u8]) {
+    let Some(mut first) = leader(bytes) else {
+        return;
+    };
+    let state = first.encode_state();
+    let second = leader(&state).expect("what a leader writes, a leader reads");
+    assert_eq!(second.encode_state(), state);
+    exercise(&mut first, &state);
+}
+
+/// Members come back, ask again, and new ones come, until those of the state are given up.
+fn exercise(leader: &mut Leader, state: &[u8]) {
+    leader.start(Time(0), Term(6), None);
+    let status = leader.status(Time(1));
+    let members = status
+        .stations
+        .iter()
+        .map(|station| Incarnation(station.incarnation));
+    for (connection, incarnation) in (1..).map(ConnectionId).zip(members) {
+        let resume = Resume {
+            process: 0,
+            incarnation,
+            generation: leader.generation(),
+            through: leader.last_commit(),
+            pages: vec![PageRange::new(PageNumber(1), 2)],
+        };
+        send(leader, connection, ToLeader::Resume(resume));
+        for sequence in [1, 2, u64::from_le_bytes(tail(state)), u64::MAX] {
+            let commit = Commit {
+                sequence: CommitSequence(sequence),
+                acknowledged: CommitSequence(0),
+                snapshot: leader.last_commit(),
+                follows: None,
+                dirty: Vec::new(),
+                reads: Vec::new(),
+                writes: WriteSet::single(PageNumber(1), 0, &[7]),
+            };
+            let message = ToLeader::Request(
+                IncarnationTag::new(incarnation, leader.generation()),
+                Request::Commit(commit),
+            );
+            send(leader, connection, message);
+        }
+    }
+    for (connection, generation) in (10..).map(ConnectionId).zip(0..4) {
+        let join = Join {
+            station: (generation > 2).then_some(StationId(1)),
+            generation: Generation(generation),
+            last_seen: CommitNumber(90),
+            ..Join::default()
+        };
+        send(leader, connection, ToLeader::Join(join));
+    }
+    for second in 1..6 {
+        leader.handle(Time(0) + Span::from_millis(1000 * second), Event::Tick);
+        drain(leader);
+    }
+}
+
+/// The last eight bytes: the number of some outcome, mostly.
+fn tail(state: &[u8]) -> [u8; 8] {
+    *state.last_chunk().expect("a state has a head")
+}
+
+fn send(leader: &mut Leader, connection: ConnectionId, message: ToLeader) {
+    leader.handle(Time(1), Event::LogSpace(1 << 16));
+    let event = Event::Message(connection, message);
+    leader.handle(Time(1), event);
+    drain(leader);
+}
+
+fn drain(leader: &mut Leader) {
+    while leader.poll().is_some() {}
+    while let Some(connection) = leader.flushable(Time(1)) {
+        let _ = leader.batch(Time(1), connection);
+    }
+}
+
+/// A state with one cut and a member with these outcomes.
+fn sample(members: &[(u32, u64, &[u64])]) -> Vec<u8> {
+    let mut state = Vec::new();
+    let mut put = |bytes: &[u8]| state.extend_from_slice(bytes);
+    put(&[1, 0, 0, 0, 1, 0, 0, 0]);
+    put(&STAMP.generation.0.to_le_bytes());
+    put(&40u64.to_le_bytes());
+    put(&(members.len() as u32).to_le_bytes());
+    for (station, incarnation, outcomes) in members {
+        put(&station.to_le_bytes());
+        put(&incarnation.to_le_bytes());
+        put(&[0; 4]);
+        put(&(outcomes.len() as u64).to_le_bytes());
+        put(&[0; 8]);
+        put(&(outcomes.len() as u32).to_le_bytes());
+        for (sequence, number) in (1u64..).zip(*outcomes) {
+            put(&sequence.to_le_bytes());
+            put(&number.to_le_bytes());
+        }
+    }
+    state
+}
+
+pub(crate) fn seeds() -> Vec<(&'static str, Vec<u8>)> {
+    let one = (1, Incarnation::of(Term(4), 1).0, &[50u64, 60, 99][..]);
+    let two = (2, Incarnation::of(Term(5), 7).0, &[][..]);
+    vec![
+        ("nobody", sample(&[])),
+        ("one", sample(&[one])),
+        ("two", sample(&[one, two])),
+        ("too-many", sample(&[one, two, (3, 9, &[]), (4, 10, &[])])),
+    ]
+}
